@@ -6,6 +6,7 @@ witness sees only what a protected resource would: who acts as leader with which
 
 import random
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -16,10 +17,12 @@ from trioquorum.client import RequestFailed, connect
 from trioquorum.client.recipes import Election
 from trioquorum.embedding.cluster import instance_config
 from trioquorum.embedding.instance import Instance
+from trioquorum.embedding.supervisor import explain_failure, supervise
 from trioquorum.errors import ConnectFailed, DiskFailed, LinkClosed
 from trioquorum.events import ClusterWaiting, Events
 from trioquorum.peer.run import Surroundings
 from trioquorum.polling.poller import use_private_poller
+from trioquorum.process.memory import MemoryUsage
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.network import dial_over
 from trioquorum.transport import Address, Transports
@@ -95,10 +98,21 @@ class Process:
             wall_ms=lambda: WALL_START_MS + int(trio.current_time() * 1000),
             cpu_s=lambda: 0.0,
             disks=(disk, disk),
+            measure_memory=lambda: deployment.memory.get(host, MemoryUsage(0)),
         )
         events = Events()
         events.subscribe(self.events.append, traces=False)
-        self.instance = Instance(self._config, events, env)
+        self._create_instance = partial(Instance, self._config, events, env, lambda status: "")
+        self._deployment, self.failures = deployment, []
+
+    async def _run_instance(self, report_started):
+        self.instance = self._create_instance()
+        await self.instance.run(report_started)
+
+    def _on_failure(self, error):
+        if not self._deployment.expects_failures:  # A restart must not hide a bug.
+            raise error
+        self.failures.append(explain_failure(error, self._config.server.data_dir))
 
     @property
     def warnings(self):
@@ -109,7 +123,7 @@ class Process:
         try:
             with self.server_scope:
                 async with trio.open_nursery() as nursery:
-                    await nursery.start(self.instance.run)
+                    await nursery.start(supervise, self._run_instance, self._on_failure)
                     task_status.started()
                     with self.client_scope:
                         await self._stand()
@@ -141,7 +155,8 @@ class Deployment:
         self.rng = random.Random(seed)
         self.network = MemoryNetwork()
         self.witness = Witness()
-        self.disks, self.running = {}, {}
+        self.disks, self.running, self.memory = {}, {}, {}
+        self.expects_failures = False
         self._nursery, self._options = nursery, options
 
     async def start(self, hosts, members, **options):

@@ -234,12 +234,18 @@ def test_the_directory_of_a_paused_member_is_refused(holder, members, tmp_path):
 def test_a_paused_holder_is_not_used_before_it_identifies_itself(holder, members, tmp_path):
     holder.hold()
     next(tmp_path.rglob("cluster-member")).unlink()
-    with (other := trioquorum.cluster(members[1], members[1:2], tmp_path / "0")) as client:
+    states = []
+    other = trioquorum.cluster(members[1], members[1:2], tmp_path / "0", on_state=states.append)
+    other.start()
+    try:
         with pytest.raises(ConnectFailed, match="does not answer"):
             _ = other.hosts
         holder.resume()
         wait_until("the holder is refused", lambda: "in use by the member" in other.status().waiting_for)
-        assert client.state is State.CONNECTING
+    finally:
+        with pytest.raises(ConfigError, match="in use by the member"):
+            other.close()
+    assert State.CONNECTED not in states
 
 
 @pytest.mark.long

@@ -1,10 +1,11 @@
-"""The status of ``trioquorum.cluster`` with full and nearly full disks, in virtual time."""
+"""The status of ``trioquorum.cluster`` while disk space or memory is short, in virtual time."""
 
 import pytest
 import trio
 
 from tests.embedding.deployment import deploy
 from trioquorum.errors import DiskFull
+from trioquorum.process.memory import MemoryUsage
 from trioquorum.refusals import ActiveRefusals
 
 pytestmark = pytest.mark.long
@@ -53,3 +54,16 @@ async def test_low_disk_space_is_reported_exactly_while_it_lasts(first, autojump
             for event in process.events:
                 refusals.read(event)
             assert not refusals.current()
+
+
+async def test_writes_that_are_refused_for_lack_of_memory_are_reported(autojump_clock):
+    async with deploy("ab") as service:
+        await service.start("r", "ab")
+        for _ in range(3):
+            await service.running["a"].client.create("/large-", bytes(900_000), sequence=True)
+        for used in (64 << 20, 0):
+            service.memory = dict.fromkeys("ab", MemoryUsage(used, 64 << 20, "cgroup"))
+            await trio.sleep(4)
+            for status in map(service.status, "abr"):
+                assert status.quorum
+                assert ("memory is nearly exhausted" in (status.waiting_for or "")) == bool(used)

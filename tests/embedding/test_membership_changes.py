@@ -7,9 +7,10 @@ from msgspec.structs import replace
 from tests.embedding.deployment import address, deploy
 from trioquorum.embedding.addresses import parse_member
 from trioquorum.embedding.directory import MEMBER_FILE
-from trioquorum.embedding.membership import NoReport, Report, Roster, has_rival, plan_resize
+from trioquorum.embedding.membership import NoReport, Report, Roster, plan_resize
 from trioquorum.errors import ConfigError, DiskFull
 from trioquorum.events import ClusterClientOnly, ClusterFounded
+from trioquorum.peer.leading import Leading
 from trioquorum.storage.memory_disk import MemoryDisk
 
 pytestmark = pytest.mark.long
@@ -184,9 +185,10 @@ class FullDisk(MemoryDisk):
 async def test_a_full_disk_at_the_first_start_is_waited_out(autojump_clock):
     async with deploy("") as service:
         service.disks["a"] = disk = FullDisk()
+        service.expects_failures = True
         await service.start("a", "a")
         await trio.sleep(8)
-        assert "is full" in service.running["a"].warnings[-1]
+        assert "is full" in service.running["a"].failures[-1]
         disk.is_full = False
         await service.assert_converges("a")
 
@@ -329,18 +331,16 @@ async def test_a_partial_partition_shows_if_a_watch_is_refused_or_expires(limit,
         assert [each.address[0] for each in service.status(one).members if not each.reachable] == [other]
 
 
-@pytest.mark.parametrize("in_discovery", [False, True])
-@pytest.mark.parametrize(
-    ("state", "is_rival"),
-    [
-        ({"in_discovery": True}, True),
-        ({"role": "leader"}, True),
-        ({"role": "leader", "cluster_id": 8}, False),
-        ({"role": "follower"}, False),
-        ({}, False),
-    ],
-)
-def test_elected_voter_yields_to_a_rival_of_its_cluster(in_discovery, state, is_rival):
-    voter = Report(address="a", wanted=("a", "b", "c"), has_data=True, cluster_id=7, roster=Roster.initial("abc"))
-    answers = {"b": replace(voter, address="b", **state), "c": NoReport.UNREACHABLE}
-    assert has_rival(replace(voter, in_discovery=in_discovery), answers) == (in_discovery and is_rival)
+async def test_a_founder_stops_if_founding_is_forbidden_during_discovery(monkeypatch, autojump_clock):
+    wait_for_epoch = Leading._wait_for_epoch
+
+    async def forbid_afterwards(self):
+        self.context.may_found = lambda: True
+        await wait_for_epoch(self)
+        self.context.may_found = lambda: False
+
+    monkeypatch.setattr(Leading, "_wait_for_epoch", forbid_afterwards)
+    async with deploy("") as service:
+        await service.start("ab", "ab")
+        assert not await service.wait_converged("ab", 5)
+        assert not any(each.instance.report().has_data for each in service.running.values())

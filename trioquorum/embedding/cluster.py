@@ -25,10 +25,13 @@ from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import NO_CHROOT
 from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.client.session import Session
+from trioquorum.client.tasks import loop_getter, on_trio
 from trioquorum.client.threads import SharedClient
 from trioquorum.config import ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.embedding.addresses import format_member, parse_member, peer_specs, sort_members
+from trioquorum.embedding.dialing import MemberDialer
+from trioquorum.embedding.gateway import accepts_remote_sessions
 from trioquorum.embedding.host import InstanceHost
 from trioquorum.embedding.instance import InstanceConfig
 from trioquorum.embedding.membership import SERVER_ID_MAX, Roster
@@ -134,8 +137,18 @@ class Cluster:
         return self._blocking.start()
 
     def close(self) -> None:
-        """Close the blocking client and stop the peer; a leading peer hands over first. Idempotent."""
+        """Close the blocking client and stop the peer; a leading peer hands over first. Idempotent.
+
+        Raises:
+            ConfigError, InvariantViolation: this error has stopped the peer earlier, and closed the client.
+        """
         self._blocking.close()
+        self._raise_failure()
+
+    def _raise_failure(self) -> None:
+        if (host := self._host) is not None and (failure := host.failure) is not None:
+            host.failure = None
+            raise failure
 
     def __enter__(self) -> blocking.Client:
         return self.start()
@@ -150,7 +163,10 @@ class Cluster:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        return await self._block.__aexit__(kind, error, trace)  # noqa: ASYNC102 - has its own timeouts
+        try:
+            return await self._block.__aexit__(kind, error, trace)  # noqa: ASYNC102 - has its own timeouts
+        finally:
+            self._raise_failure()
 
     @asynccontextmanager
     async def _open(
@@ -159,7 +175,10 @@ class Cluster:
         """Run the peer and a client. The blocking client has its ``own_thread``, which may block on the peer."""
         refuse_green_threads("the embedded cluster")
         config = self._config
-        self._host = host = InstanceHost(config)
+        loop: Any = loop_getter()()
+        call_soon, failed = loop.run_sync_soon if on_trio() else loop.call_soon_threadsafe, anyio.Event()
+        self._host = host = InstanceHost(config, partial(call_soon, failed.set))
+        dialer = MemberDialer(host, may_leave_host=accepts_remote_sessions(config.server))
 
         async def call(function: Callable[[], object]) -> None:
             if own_thread:  # At interpreter exit, no further thread can be started.
@@ -168,10 +187,13 @@ class Cluster:
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(function, limiter=anyio.CapacityLimiter(math.inf))
 
+        async def close_on_failure() -> None:
+            await failed.wait()
+            dialer.session.lifecycle.leave()
+
         secret = config.secret
-        session = partial(
-            Session,
-            [host.dial],
+        dialer.session = Session(
+            [dialer, dialer],  # A session leaves a stalled server only if it has more than one.
             config.session_timeout_ms,
             max(REQUEST_TIMEOUT_MS, config.session_timeout_ms),
             on_state,
@@ -181,13 +203,15 @@ class Cluster:
             request_bytes_max=config.server.limits.client_frame_bytes_max,
             reconnect_delay_ms_max=RECONNECT_DELAY_MS,
         )
+        connection = Connection(lambda: dialer.session, NO_CHROOT, REQUEST_TIMEOUT_MS, follow=False, wait=wait)
         try:
             await call(host.start)
-            async with Connection(session, NO_CHROOT, REQUEST_TIMEOUT_MS, follow=False, wait=wait) as client:
+            async with connection as client:
+                dialer.session.lifecycle.go_on(close_on_failure)
                 yield client
         finally:
             await call(host.stop)  # noqa: ASYNC102 - shielded; the handover has a timeout
-            self._host = None
+            self._host = host if host.failure else None
 
 
 def instance_config(

@@ -173,7 +173,7 @@ class Gateway:
                     while True:
                         await client.write(await peer.read())
         reason = self._routes.status.waiting_for
-        # Peers report low disk space themselves, with its own remedy.
+        # Peers report refused writes themselves, with the remedy.
         if data.startswith(b"srvr") and reason and not reason.startswith(WRITES_REFUSED):
             remedy = "start every voter and every listed member with the same list of members and the same secret"
             line = msgspec.json.encode(ActiveRefusal("vote", "cluster_waiting", reason, remedy))

@@ -42,7 +42,7 @@ from trioquorum.embedding.relay import ByteChannel
 from trioquorum.embedding.server import serve_with_handover
 from trioquorum.embedding.shared_port import WATCH_TIMEOUT_S, SharedPort
 from trioquorum.embedding.status import ClusterStatus, summarize
-from trioquorum.errors import ConfigError, DiskFull, StorageError
+from trioquorum.errors import ConfigError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
 from trioquorum.host_names import is_ip
 from trioquorum.peer.context import Surroundings, open_disks
@@ -50,6 +50,7 @@ from trioquorum.peer.election_links import is_unresolved
 from trioquorum.peer.leadership import Leadership
 from trioquorum.peer.members import Members
 from trioquorum.pipeline.leader import LeaderService
+from trioquorum.refusals import ActiveRefusals
 from trioquorum.storage.disk import Disk
 from trioquorum.transport import LOOPBACK, Address
 
@@ -72,6 +73,9 @@ _NO_REMOTE_SESSIONS: Final = (
     "this instance is not in members, and they accept no remote clients, because the settings authenticate only "
     "peers; pass a secret, and leave auth.required_schemes unset"
 )
+_NAT_ADVICE: Final = ' (behind NAT, pass settings={"quorum_listen_on_all_ips": True})'
+_REFUSED: Final = {"leader": ("write",), "follower": (), "looking": ("vote", "lead", "follow")}
+"""The actions whose refusal by a peer in each role can prevent writes."""
 _WAKING_EVENTS: Final = (event_types.LinkUp, event_types.LinkDown, event_types.LearnerSynced, event_types.LearnerLeft)
 
 
@@ -88,18 +92,20 @@ class InstanceConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Instance:
-    """One instance, without threads or a client. ``on_update`` is called after each round."""
+    """One run of an instance, without threads or a client.
+
+    ``on_update`` receives each status before it is published, and returns an obstacle of its own or an empty string.
+    """
 
     def __init__(
-        self, config: InstanceConfig, events: Events, env: Surroundings, on_update: Callable[[], object] = lambda: None
+        self, config: InstanceConfig, events: Events, env: Surroundings, on_update: Callable[[ClusterStatus], str]
     ) -> None:
         self.status = ClusterStatus(me=config.me, waiting_for="this instance is starting")
         """The current status. It is replaced as a whole, so other threads may read it."""
-        self.address: Address | None = None
-        """The loopback address for clients, once it is bound."""
+        self.port = 0
+        """The loopback port for clients, once it is bound."""
         self.peer_address: Address | None = None
-        self.obstacle = ""
-        """A local condition that is waited out, such as a full disk."""
+        self._obstacle = ""
         self._config = config
         self._events = events
         self._env = env
@@ -114,7 +120,7 @@ class Instance:
         frame_bytes_max = config.server.limits.link_frame_bytes_max
         self._binding = PortBinding(env.transports["tcp"], me, frame_bytes_max, self._port.serve)
         self._stored = Report(address=config.me, wanted=config.members)
-        self._loaded = self._bound = self._started = self._announced_client = False
+        self._bound = self._started = self._announced_client = False
         self._plan = Plan()
         self._peer: _Peer | None = None
         self._answers: membership.Answers = {}
@@ -124,7 +130,12 @@ class Instance:
         self._began = self._waiting_since = math.inf
         self._rate_limiter = LogRateLimiter(trio.current_time, pause_s_max=WARNING_PAUSE_S_MAX)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    @property
+    def peer_port(self) -> int:
+        """The client port of the peer, or 0 while it is not bound."""
+        return 0 if (address := self.peer_address) is None else address.port
+
+    async def run(self, report_started: Callable[[], object]) -> None:
         """Run until cancelled. The start is reported after the first round, without waiting for other members.
 
         Raises:
@@ -133,9 +144,10 @@ class Instance:
             OSError: the shared port is in use or not local; ``filename`` holds the address.
         """
         wanted = self._config.gateway
+        await self._load()
         async with AsyncExitStack() as stack:
             listener = await self._env.transports[wanted.scheme].listen(wanted, frame_bytes_max=FRAME_BYTES_MAX)
-            self.address = (await stack.enter_async_context(aclosing(listener))).address
+            self.port = (await stack.enter_async_context(aclosing(listener))).address.port
             stack.push_async_callback(self._binding.aclose)
             stack.push_async_callback(self._port.close_watches)
             async with trio.open_nursery() as nursery:
@@ -147,31 +159,23 @@ class Instance:
                         if self._peer is not None:
                             await self._peer.loaded.wait()
                         self._started = True
-                        task_status.started()
+                        report_started()
                     await self._pause()
                     await self._port.close_watches()
 
     async def _run_round(self, nursery: trio.Nursery) -> None:
-        self.obstacle = ""
-        try:
-            if not self._loaded:
-                await self._load()
-            # An unlisted instance can be a client without its port, but it may turn out to be an emptied voter.
-            is_member = self._config.me in self._config.members or self._plan.roster is not None
-            if is_member or not self._started:
-                await self._bind(nursery, required=is_member)
-            if self._bound or not is_member:
-                await self._probe()
-                self._check_spelling()
-                await self._follow_plan(nursery)
-                self._resize()
-            elif self._plan.roster is not None:
-                self._plan = Plan()  # Decide again, in case the port is no longer needed.
-        except StorageError as error:
-            if not is_disk_full(error):
-                raise
-            self.obstacle = f"the disk of {self._config.server.data_dir} is full"
-        self._on_update()
+        self._obstacle = ""
+        # An unlisted instance can be a client without its port, but it may turn out to be an emptied voter.
+        is_member = self._config.me in self._config.members or self._plan.roster is not None
+        if is_member or not self._started:
+            await self._bind(nursery, required=is_member)
+        if self._bound or not is_member:
+            await self._probe()
+            self._check_spelling()
+            await self._follow_plan(nursery)
+            self._resize()
+        elif self._plan.roster is not None:
+            self._plan = Plan()  # Decide again, in case the port is no longer needed.
         self._publish()
         self._warn()
 
@@ -205,7 +209,6 @@ class Instance:
         config = self._config
         with self._open_disk() as disk:
             self._stored = await load_state(disk, str(config.server.data_dir), config.me, config.members)
-        self._loaded = True
 
     async def _bind(self, nursery: trio.Nursery, *, required: bool) -> None:
         """Try to bind or rebind the shared port. If that is ``required``, a failure is an obstacle or an error."""
@@ -213,11 +216,12 @@ class Instance:
         try:
             await self._binding.refresh(nursery)
         except OSError as error:
+            reason = f"{error.strerror or error}{_NAT_ADVICE if error.errno == errno.EADDRNOTAVAIL else ''}"
             is_stale = error.errno == errno.EADDRNOTAVAIL and not is_ip(me.host)
             if required and not (self._started or is_stale or is_unresolved(error)):
-                raise OSError(error.errno, error.strerror or str(error), str(me)) from None
+                raise OSError(error.errno, reason, str(me)) from None
             if required:
-                self.obstacle = f"this instance's address {config.me} cannot be bound: {error.strerror or error}"
+                self._obstacle = f"this instance's address {config.me} cannot be bound: {reason}"
             await trio.lowlevel.checkpoint()
             return
         self._bound, self._began = True, min(self._began, trio.current_time())
@@ -266,13 +270,13 @@ class Instance:
         """Return the report with the configuration by which the peer runs, even if that is still being founded."""
         peer, stored = self._peer, self._stored
         if peer is None:
-            return replace(stored, role="client" if self._plan.is_client else "waiting", low_disk_space=False)
+            return replace(stored, role="client" if self._plan.is_client else "waiting")
         members = peer.members
         return replace(
             stored,
             role=peer.role,
-            in_discovery=peer.elected_at < math.inf,
             low_disk_space=peer.low_disk_space,
+            refusals=tuple(each.reason for each in peer.refusals.current() if each.action in _REFUSED[peer.role]),
             has_data=stored.has_data or peer.has_data,
             cluster_id=peer.cluster_id or stored.cluster_id,
             server_id=peer.server_id,
@@ -312,8 +316,8 @@ class Instance:
         """Stop and start the peer as the current answers require."""
         plan = self._decide()
         await trio.lowlevel.checkpoint_if_cancelled()
-        if self._peer is not None and self._must_stop(self._peer, plan):
-            self._stored, self._loaded = replace(self.report(), learners=(), in_discovery=False), False
+        if self._peer is not None and membership.must_stop(self.peer_report(), plan):
+            self._stored = replace(self.report(), learners=(), refusals=(), low_disk_space=False)
             await self._peer.stop()
             self._peer = self.peer_address = None
             self._plan = Plan()
@@ -327,16 +331,6 @@ class Instance:
         if plan.is_client and not self._announced_client:
             self._announced_client = True
             self._events.emit(ClusterClientOnly(me=self._config.me, members=self._config.members))
-
-    def _must_stop(self, peer: _Peer, plan: Plan) -> bool:
-        own = self.peer_report()
-        if plan.roster is None or plan.server_id != own.server_id:
-            return True
-        if plan.roster != own.roster and own.role not in SERVING:  # A serving peer learns of it from its leader.
-            return True
-        if own.in_discovery and not (plan.may_lead_empty or own.has_data):  # Founding is no longer allowed.
-            return self._plan.may_lead_empty
-        return trio.current_time() > peer.elected_at + self._unit_s and membership.has_rival(own, self._answers)
 
     def _start_peer(self, nursery: trio.Nursery, server_id: int, roster: Roster) -> None:
         self._peer = peer = _Peer(server_id, roster)
@@ -371,15 +365,11 @@ class Instance:
         peer = self._peer
         assert peer is not None
         self._events.emit(event)
-        if isinstance(event, event_types.PhaseChanged) and event.phase == "synchronization":
-            own = self.report()
-            if own.in_discovery and not own.has_data:  # A quorum has accepted this peer's empty history.
-                self._events.emit(ClusterFounded(members=self._config.members, epoch=event.epoch))
-        if isinstance(event, event_types.ClientsListening):
-            self.peer_address = Address.parse(event.address)
-            self._gateway.publish()
-        elif isinstance(event, event_types.PeerStopped):
-            self.peer_address = None
+        is_founding = peer.is_elected and not (peer.has_data or self._stored.has_data)
+        if is_founding and isinstance(event, event_types.PhaseChanged) and event.phase == "synchronization":
+            self._events.emit(ClusterFounded(members=self._config.members, epoch=event.epoch))
+        if isinstance(event, event_types.ClientsListening | event_types.PeerStopped):
+            self.peer_address = None if isinstance(event, event_types.PeerStopped) else Address.parse(event.address)
             self._gateway.publish()
         elif isinstance(event, _WAKING_EVENTS):
             self.wake()
@@ -389,11 +379,12 @@ class Instance:
 
     def _publish(self) -> None:
         peer = self._peer
-        obstacle = self.obstacle
+        obstacle = self._obstacle
         if peer is not None and peer.disk_is_full:
             obstacle = f"the disk of {self._config.server.data_dir} is full"
         plan = replace(self._plan, waiting_for=obstacle) if obstacle else self._plan
         status = summarize(self.report(), self._answers, plan, 0 if peer is None else peer.leader_id)
+        status = replace(status, waiting_for=self._on_update(status) or status.waiting_for)
         self._port.notify_watchers(status_changed=status != self.status)
         self.status = status
         self._gateway.publish()
@@ -421,8 +412,8 @@ class _Peer:
         self.roster = roster
         self.role: Role = "looking"
         self.leader_id = self.cluster_id = 0
-        self.has_data = self.disk_is_full = self.low_disk_space = False
-        self.elected_at = math.inf  # finite during the discovery phase of a term as leader
+        self.has_data = self.disk_is_full = self.low_disk_space = self.is_elected = False
+        self.refusals = ActiveRefusals(trio.current_time)
         self.members: Members | None = None
         self.service: LeaderService | None = None
         self.loaded = trio.Event()
@@ -447,6 +438,7 @@ class _Peer:
 
     def update(self, event: Event) -> bool:
         """Apply an event of the peer, and return whether the instance's report or status may have changed."""
+        self.refusals.read(event)
         match event:
             case event_types.PeerStarted() | event_types.DiskIsFull():
                 self.disk_is_full = isinstance(event, event_types.DiskIsFull)
@@ -455,19 +447,14 @@ class _Peer:
                 self.low_disk_space = isinstance(event, event_types.DiskNearlyFull)
             case event_types.StateChanged():
                 self.role, self.leader_id, self.service = "looking", 0, None
-                self.elected_at = trio.current_time() if event.new == "leading" else math.inf
+                self.is_elected = event.new == "leading"
             case event_types.PhaseChanged(phase="synchronization"):
-                self.elected_at = math.inf
                 self.has_data = True  # The epoch is on disk, and nothing has been acknowledged in it yet.
             case event_types.Established():
                 self.role, self.leader_id = "leader" if event.role == "leader" else "follower", event.leader
                 self.cluster_id = 0 if self.members is None else self.members.cluster_id
             case _:
-                return isinstance(event, event_types.MembershipChanged)
+                return isinstance(
+                    event, event_types.MembershipChanged | event_types.Refusal | event_types.MemoryAvailable
+                )
         return True
-
-
-def is_disk_full(error: BaseException) -> bool:
-    """Return whether ``error`` or its cause is a lack of disk space."""
-    number = getattr(error.__cause__ or error, "errno", None)
-    return isinstance(error, DiskFull) or number in (errno.ENOSPC, errno.EDQUOT)

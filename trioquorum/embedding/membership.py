@@ -29,6 +29,7 @@ from enum import Enum
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 SERVER_ID_MAX: Final = 127
 """The highest server id that is valid with all settings."""
@@ -40,6 +41,10 @@ SERVING: Final = ("leader", "follower")
 
 Seats = tuple[tuple[int, str], ...]
 """Pairs of server id and address."""
+
+Members = tuple[str, ...]
+Wishes = Mapping[str, Members]
+"""The list of members that each instance was started with, by its address."""
 
 
 class Roster(msgspec.Struct, frozen=True):
@@ -64,8 +69,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     ``wanted`` is its sorted list of members. ``roster`` is the newest committed configuration that it knows, or None if
     it knows no cluster; ``pending`` is a proposed one. ``cluster_id`` is 0 until it has served. A leader's ``learners``
-    are the server ids that it has admitted. ``in_discovery``: it was elected, and waits for a quorum to accept that.
-    ``low_disk_space``: its peer has less free space than ``disk_reserve_bytes``.
+    are the server ids that it has admitted. ``refusals`` say why its peer refuses writes or, while it does not serve,
+    refuses to vote, lead or follow. ``low_disk_space``: its peer has less free space than ``disk_reserve_bytes``.
     """
 
     address: str
@@ -77,7 +82,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     roster: Roster | None = None
     pending: Roster | None = None
     learners: Seats = ()
-    in_discovery: bool = False
+    refusals: tuple[str, ...] = ()
     low_disk_space: bool = False
 
 
@@ -236,28 +241,39 @@ def _choose_id(own: Report, roster: Roster, seats: Sequence[tuple[int, str]]) ->
 
 def _found(own: Report, answers: Answers, sightings: Answers, *, require_all: bool) -> Plan:
     """Decide whether to found a cluster. No instance that has answered holds data."""
-    others = {each: answers.get(each, NoReport.UNRESPONSIVE) for each in own.wanted if each != own.address}
-    initial, server_id = Roster.initial(own.wanted), own.wanted.index(own.address) + 1
-    remembered = [each.roster for each in (own, *reports(answers)) if each.roster is not None]
-    needed = {*own.wanted, *(address for roster in remembered for address in roster.voters)} - {own.address}
-    silent = sorted(each for each in needed if not isinstance(answers.get(each), Report))
-    if NoReport.OLD_SAME_LIST in others.values() and all(each == initial for each in remembered):
+    founder = Plan(server_id=own.wanted.index(own.address) + 1, roster=Roster.initial(own.wanted))
+    others = [answers.get(each) for each in own.wanted if each != own.address]
+    remembered = {each.roster for each in (own, *reports(answers)) if each.roster is not None}
+    if NoReport.OLD_SAME_LIST in others and remembered <= {founder.roster}:
         # An older version does not report whether it has data, but its votes show that once all members are here.
-        complete = all(_has_list(each, own) or each is NoReport.OLD_SAME_LIST for each in others.values())
-        return Plan(server_id=server_id, roster=initial, may_lead_empty=complete)
-    if remembered and silent:
+        complete = all(_has_list(each, own) or each is NoReport.OLD_SAME_LIST for each in others)
+        return replace(founder, may_lead_empty=complete)
+    needed = set(own.wanted).union(*(each.voters for each in remembered)) - {own.address}
+    if remembered and (silent := sorted(needed - {each.address for each in reports(answers)})):
         reason = f"the cluster already exists, and its data may be on a member that is missing: {_why(silent, answers)}"
         return Plan(server_id=own.server_id, roster=own.roster, waiting_for=reason)
-    absent = [address for address, answer in others.items() if answer is NoReport.UNREACHABLE]
-    if objecting := [each for each in others if each not in absent and not _has_list(others[each], own)]:
-        return Plan(waiting_for=f"no cluster is founded while {_why(objecting, answers)}")
-    if unknown := [each for each in absent if each in sightings and not _is_cofounder(sightings[each], own)]:
+    if reason := _founding_obstacle(own, answers, sightings, require_all=require_all):
+        return Plan(waiting_for=reason)
+    return replace(founder, founds=True, may_lead_empty=True)
+
+
+def _founding_obstacle(own: Report, answers: Answers, sightings: Answers, *, require_all: bool) -> str:
+    """Return the first reason why the listed members may not found a cluster, or an empty string."""
+    lacking = [each for each in own.wanted if each != own.address and not _has_list(answers.get(each), own)]
+    if objecting := [each for each in lacking if answers.get(each) is not NoReport.UNREACHABLE]:
+        return f"no cluster is founded while {_why(objecting, answers)}"
+    if unknown := [each for each in lacking if each in sightings and not _is_cofounder(sightings[each], own)]:
         reasons = "; ".join(f"{each} is unreachable and may have data, as it was running earlier" for each in unknown)
-        return Plan(waiting_for=f"no cluster is founded while {reasons}")
-    if absent and (require_all or not _is_majority(len(own.wanted) - len(absent), own.wanted)):
-        quorum = "all members" if _is_majority(len(own.wanted) - len(absent), own.wanted) else "a majority of members"
-        return Plan(waiting_for=f"founding the cluster needs {quorum}: {_why(absent, answers)}")
-    return Plan(server_id=server_id, roster=initial, founds=True, may_lead_empty=True)
+        return f"no cluster is founded while {reasons}"
+    if not _is_majority(len(own.wanted) - len(lacking), own.wanted):
+        return f"founding the cluster needs a majority of members: {_why(lacking, answers)}"
+    return f"founding the cluster needs all members: {_why(lacking, answers)}" if require_all and lacking else ""
+
+
+def must_stop(own: Report, plan: Plan) -> bool:
+    """Return whether the peer of ``own`` contradicts ``plan``. A serving peer gets its roster from the leader."""
+    is_outdated = plan.roster != own.roster and own.role not in SERVING
+    return plan.roster is None or plan.server_id != own.server_id or is_outdated
 
 
 def plan_resize(own: Report, answers: Answers, synced: Mapping[str, int]) -> Resize | None:
@@ -273,21 +289,10 @@ def plan_resize(own: Report, answers: Answers, synced: Mapping[str, int]) -> Res
     requested = [each for each in (*dict(votes.most_common()), own.wanted) if set(each) != roster.voters]
     if not requested:
         return None
-    agreed = [each for each, count in votes.items() if _is_majority(count, roster.voters)]
-    # Removed instances may be stopped without getting the new list. Then its own members can agree on it.
-    if not agreed and all(each in wishes or answers.get(each) is NoReport.UNREACHABLE for each in roster.voters):
-        agreed = [each for each in votes if all(wishes.get(member) == each for member in each)]
-    target = next((each for each in requested if each in agreed), requested[0])
-    if old := [voter for voter in sorted(roster.voters) if answers.get(voter) in _OLD]:
-        return Resize(target=target, waiting_for=_why(old, answers))
-    deciding = roster.voters if target not in agreed else target
-    lagging = sorted(each for each in deciding if wishes.get(each) != target)
-    if target not in agreed or not _is_majority(len(target) - len(lagging), target):
-        return Resize(target=target, waiting_for=f"too few instances have this list: {_why(lagging, answers)}")
-    unsynced = [each for each in target if each not in synced]
-    if not roster.voters.issuperset(unsynced) or not _is_majority(len(target) - len(unsynced), target):
-        reasons = [_why([each], answers) if each not in wishes else f"{each} has not synchronized" for each in unsynced]
-        return Resize(target=target, waiting_for="; ".join(reasons))
+    agreed = _agreed_lists(roster, votes, wishes, answers)
+    target = min(requested, key=lambda each: each not in agreed)
+    if reason := _resize_obstacle(roster, target, wishes, answers, synced, is_agreed=target in agreed):
+        return Resize(target=target, waiting_for=reason)
     ids = {**synced, **{address: sid for sid, address in roster.seats}}
     seats = tuple(sorted((ids[address], address) for address in target))
     if own.pending is not None or len(dict(seats)) < len(seats) or _reassigns_id(roster, seats):
@@ -295,13 +300,30 @@ def plan_resize(own: Report, answers: Answers, synced: Mapping[str, int]) -> Res
     return Resize(target=target, seats=seats)
 
 
-def has_rival(own: Report, answers: Answers) -> bool:
-    """Return whether ``own`` and another voter were both elected, and ``own`` is not established.
+def _agreed_lists(roster: Roster, votes: Counter[Members], wishes: Wishes, answers: Answers) -> list[Members]:
+    """Return the list of a majority of the voters, or else the lists that all of their own members have.
 
-    It would wait until initLimit for voters that follow the rival, or for the rival itself if a third has no data.
+    The second case needs every silent voter to be down: removed instances may be stopped without getting the new list.
     """
-    others = (each for each in replicas(own, answers) if each is not own)
-    return own.in_discovery and any(each.in_discovery or each.role == "leader" for each in others)
+    agreed = [each for each, count in votes.items() if _is_majority(count, roster.voters)]
+    if agreed or any(answers.get(each) is not NoReport.UNREACHABLE for each in roster.voters - wishes.keys()):
+        return agreed
+    return [each for each in votes if all(wishes.get(member) == each for member in each)]
+
+
+def _resize_obstacle(
+    roster: Roster, target: Members, wishes: Wishes, answers: Answers, synced: Collection[str], *, is_agreed: bool
+) -> str:
+    """Return the first reason why the voters may not change to ``target`` yet, or an empty string."""
+    if old := [voter for voter in sorted(roster.voters) if answers.get(voter) in _OLD]:
+        return _why(old, answers)
+    lagging = sorted(each for each in (target if is_agreed else roster.voters) if wishes.get(each) != target)
+    if not (is_agreed and _is_majority(len(target) - len(lagging), target)):
+        return f"too few instances have this list: {_why(lagging, answers)}"
+    unsynced = [each for each in target if each not in synced]
+    if roster.voters.issuperset(unsynced) and _is_majority(len(target) - len(unsynced), target):
+        return ""
+    return "; ".join(f"{each} has not synchronized" if each in wishes else _why([each], answers) for each in unsynced)
 
 
 def may_link(own: Report, caller: Report) -> bool:
@@ -383,7 +405,7 @@ def _is_foreign(own: Report, other: Report) -> bool:
     return bool(own.cluster_id) and other.cluster_id not in (0, own.cluster_id)
 
 
-def _has_list(answer: Report | NoReport, own: Report) -> bool:
+def _has_list(answer: Report | NoReport | None, own: Report) -> bool:
     return isinstance(answer, Report) and answer.wanted == own.wanted
 
 

@@ -25,8 +25,7 @@ from trioquorum.embedding.relay import ByteChannel
 from trioquorum.embedding.status import ClusterStatus, adapt_to_worker, explain_worker_list
 from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed
 from trioquorum.events import ClusterWaiting, Events
-from trioquorum.process.program_log import log_events
-from trioquorum.transport import LOOPBACK, Address, Transports
+from trioquorum.transport import LOOPBACK, Address, Transport
 from trioquorum.zab.reconfig import parse_config
 
 PORT_FILE: Final = "client-port"
@@ -36,25 +35,24 @@ HOLDER_TIMEOUT_S: Final = 3.0
 
 
 class HolderMonitor:
-    """Tracks the holder. ``on_ready`` is called once it has identified itself, or ``HOLDER_TIMEOUT_S`` has passed.
+    """Tracks the holder. ``on_update`` is called after each of its replies, and after ``HOLDER_TIMEOUT_S`` of silence.
 
     Other threads may read ``status``, ``port`` (the gateway's) and ``peer_port``. A port is 0 while it is unknown.
     """
 
-    def __init__(self, config: InstanceConfig, on_ready: Callable[[], object]) -> None:
+    def __init__(self, config: InstanceConfig, tcp: Transport, events: Events, on_update: Callable[[], object]) -> None:
         self.status = ClusterStatus(me=config.me, waiting_for="this instance is starting")
         self.port = self.peer_port = 0
         self._config = config
         self._folder = config.server.data_dir
         self._holder = f"the process that has locked {self._folder}"
-        self._on_ready = on_ready
-        self._tcp = Transports()["tcp"]
+        self._on_update = on_update
+        self._tcp = tcp
         self._scope = trio.CancelScope()
         self._answered_at = trio.current_time()
         self._old_version_port = 0
         self._warning = ""
-        self._events = Events()
-        log_events(self._events, config.me)
+        self._events = events
 
     def recheck(self) -> None:
         """End an established subscription, so that the holder has to answer again."""
@@ -109,7 +107,7 @@ class HolderMonitor:
         self.status = adapt_to_worker(found.status, self._config.members)
         self.port, self.peer_port = port, found.peer_port
         self._warn(explain_worker_list(found.status, self._config.members))
-        self._on_ready()
+        self._on_update()
 
     def _report_silence(self, *, is_same_holder: bool) -> None:
         reason = f"{self._holder} does not answer"
@@ -120,7 +118,7 @@ class HolderMonitor:
             if not self.port and (owner := read_owner(self._folder)) is not None:
                 self._check_member(owner)
             self._warn(reason)
-            self._on_ready()
+            self._on_update()
 
     def _check_member(self, address: str) -> None:
         if address != self._config.me:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from trioquorum.embedding import membership
 from trioquorum.embedding.membership import SERVING, Answers, NoReport, Plan, Report
 
-WRITES_REFUSED: Final = "writes are refused while these members are low on disk space"
+WRITES_REFUSED: Final = "writes are refused"
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,7 +70,7 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
     known = {**answers, own.address: own}
     mismatches = {each: reason for each in addresses if (reason := membership.explain_mismatch(own, each, answers))}
     members = [_member(each, known.get(each), each in voters, each in own.wanted) for each in addresses]
-    refused = _explain_refused_writes(serving, voters) if quorum else ""
+    refused = _explain_refusals(membership.replicas(own, answers), quorum=quorum)
     return ClusterStatus(
         me=own.address,
         quorum=quorum,
@@ -81,13 +81,25 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
     )
 
 
-def _explain_refused_writes(serving: list[Report], voters: frozenset[str]) -> str:
-    """Return a reason if the leader or too many voters are low on disk space for writes, or an empty string."""
-    voting = [each for each in serving if each.address in voters]
-    low = [each for each in voting if each.low_disk_space]
-    if low and (any(each.role == "leader" for each in low) or len(voting) - len(low) <= len(voters) // 2):
-        return f"{WRITES_REFUSED}: {', '.join(sorted(each.address for each in low))}"
-    return ""
+def _explain_refusals(replicas: list[Report], *, quorum: bool) -> str:
+    """Return why the leader refuses writes or, without a quorum, why peers refuse to form one."""
+    refusing = [each for each in replicas if each.refusals and (each.role == "leader") == quorum]
+    reasons = [f"{each.address}: {reason}" for each in refusing for reason in each.refusals]
+    reasons += [f"{each.address} is low on disk space" for each in replicas if reasons and each.low_disk_space]
+    return f"{WRITES_REFUSED}: {'; '.join(reasons)}" if reasons else ""
+
+
+def select_routes(status: ClusterStatus, previous: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the other voters through which a session can continue; or else the silent ones of ``previous``.
+
+    Followers come first: when a session is interrupted, the leader is the most likely member to have failed.
+    """
+    usable = [each for each in status.members if each.voter and not each.problem and each.address != status.me]
+    for role in ("follower", "leader", "looking"):
+        if found := tuple(each.address for each in usable if each.role == role):
+            return found
+    answering = {each.address for each in status.members if each.reachable}
+    return tuple(each for each in previous if each not in answering)
 
 
 def explain_worker_list(status: ClusterStatus, wanted: tuple[str, ...]) -> str:
