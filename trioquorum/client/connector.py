@@ -79,6 +79,9 @@ class Connection(AbstractAsyncContextManager[Client]):
 
     Where a block does not fit, as in fixtures and notebooks, use ``client = await connection.start()`` and later
     ``await client.close()``. On asyncio these may run in different tasks; on Trio they must run in the same task.
+
+    A child that is forked from a running event loop shares the client's socket and the loop's descriptors. It must end
+    with ``os._exit``, as those of ``multiprocessing`` do: unwinding the loop disconnects or hangs the parent.
     """
 
     def __init__(
