@@ -18,7 +18,7 @@ from anyio.abc import SocketAttribute
 
 from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
 from tests.client.test_process_faults import Interrupt, trace_lines
-from trioquorum.client import blocking, call_queue, connect, connector
+from trioquorum.client import blocking, connect, connector
 from trioquorum.client.core import Core, Request, nothing
 from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.link import RECEIVE_BYTES_MAX
@@ -244,70 +244,50 @@ def test_loop_iterations_per_async_call(zookeeper, backend, per_call):
     anyio.run(main, backend=backend, backend_options=options)
 
 
-def start_streak(client):
-    for _ in range(2 * call_queue.STREAK_MIN):
-        client.get("/")
-
-
 @pytest.fixture
-def lingering(zookeeper, monkeypatch):
-    """A blocking client whose calls count as a streak on a slow machine too."""
-    monkeypatch.setattr(call_queue, "LINGER_S", 0.1)
-    with blocking.Client(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as client:
-        yield client
+def client(zookeeper):
+    with blocking.Client(zookeeper.hosts, session_timeout_ms=SESSION_TIMEOUT_MS) as opened:
+        yield opened
 
 
 @posix_only
-@pytest.mark.parametrize(("stay_s", "per_call"), [(TIMEOUT_S, {0}), (0, {1, 2})])
-def test_loop_iterations_per_blocking_call(lingering, monkeypatch, stay_s, per_call):
-    monkeypatch.setattr(call_queue, "STAY_S", stay_s)
+def test_loop_iterations_per_blocking_call(client):
     counter = IterationCounter()
-    lingering._shared.call(partial(trio.lowlevel.add_instrument, counter))
+    client._shared.call(partial(trio.lowlevel.add_instrument, counter))
     for _ in range(4 * CALLS):
-        lingering.get("/")
-    assert round(counter.iterations / (4 * CALLS)) in per_call
+        client.get("/")
+    assert round(counter.iterations / (4 * CALLS)) in {1, 2}
 
 
-def test_event_is_delivered_after_a_streak(zookeeper, lingering):
-    fired = threading.Event()
-    lingering.exists("/watched", lambda _: fired.set())
-    with blocking.Client(zookeeper.hosts) as other:
-        start_streak(lingering)
-        other.create("/watched", ephemeral=True)
-        assert fired.wait(TIMEOUT_S)
-
-
-def test_streak_does_not_block_other_threads_or_closing(lingering, monkeypatch):
-    monkeypatch.setattr(call_queue, "STAY_S", 10 * TIMEOUT_S)
+def test_streak_of_calls_does_not_block_other_threads_or_closing(client):
     streaks = threading.Semaphore(0)
 
     def read_until_closed():
         while True:
-            start_streak(lingering)
+            for _ in range(CALLS):
+                client.get("/")
             streaks.release()
 
-    lock = blocking.Lock(lingering, "/lock")
+    lock = blocking.Lock(client, "/lock")
     with ThreadPoolExecutor() as pool:
         reader = pool.submit(read_until_closed)
         try:
-            for step in (lingering.sync, lock.acquire, lock.release):
+            for step in (client.sync, lock.acquire, lock.release):
                 assert streaks.acquire(timeout=TIMEOUT_S)
                 step()
         finally:
-            lingering.close()
+            client.close()
         assert reader.exception(TIMEOUT_S).code in (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("streak_min", [1, sys.maxsize])
 @pytest.mark.slow
-def test_interrupted_write_is_never_executed_after_a_later_call(lingering, monkeypatch, streak_min):
-    monkeypatch.setattr(call_queue, "STREAK_MIN", streak_min)
-    path = lingering.create("/value", ephemeral=True, sequence=True)
+def test_interrupted_write_is_never_executed_after_a_later_call(client):
+    path = client.create("/value", ephemeral=True, sequence=True)
     for index in itertools.count():
-        lines = trace_lines(partial(lingering.set, path, b"%d" % index), index)
-        seen = lingering._shared.run(partial(lingering._client.get, path))  # A task bypasses the queue.
-        assert lingering.get(path) == seen
+        lines = trace_lines(partial(client.set, path, b"%d" % index), index)
+        seen = client._shared.run(partial(client._client.get, path))  # A task takes another route.
+        assert client.get(path) == seen
         if not isinstance(lines[-1], Interrupt):
             break
     gc.collect()  # Coroutines that were interrupted before their start warn here.

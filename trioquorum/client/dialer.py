@@ -137,7 +137,7 @@ class Dialer:
                     reached = True
                     try:
                         self.remote = stream.extra(SocketAttribute.remote_address, None)
-                        with direct_io(stream, self._session) as direct:
+                        with direct_io(stream) as direct:
                             link = await self._handshake(direct)
                             if served := core.state.connected:
                                 await self._serve(link)

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 import anyio
 from anyio.abc import ByteStream, SocketAttribute, SocketStream
 
-from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import on_trio
 from trioquorum.portable import ASYNCIO_LACKS_READINESS
 
@@ -54,12 +53,12 @@ class DirectStream(ABC):
 
 
 @contextmanager
-def direct_io(stream: ByteStream, session: SessionView) -> Iterator[ByteStream | DirectStream]:
+def direct_io(stream: ByteStream) -> Iterator[ByteStream | DirectStream]:
     """Provide a ``DirectStream`` for a new plain socket stream of anyio, and any other stream unchanged."""
     if not isinstance(stream, SocketStream) or not type(stream).__module__.startswith("anyio."):
         yield stream
     elif on_trio():
-        yield _TrioStream(stream, session)
+        yield _TrioStream(stream)
     elif ASYNCIO_LACKS_READINESS:
         yield stream
     else:
@@ -75,10 +74,9 @@ def direct_io(stream: ByteStream, session: SessionView) -> Iterator[ByteStream |
 class _TrioStream(DirectStream):
     """Waits for readiness before it reads, because a reply is rarely available at once."""
 
-    def __init__(self, stream: SocketStream, session: SessionView) -> None:
+    def __init__(self, stream: SocketStream) -> None:
         super().__init__(stream.extra(SocketAttribute.raw_socket))
         self._stream = stream
-        self._session = session
         self._trio = sys.modules["trio"]
 
     async def send(self, item: bytes) -> None:
@@ -87,8 +85,7 @@ class _TrioStream(DirectStream):
     async def receive(self, max_bytes: int) -> bytes:
         while (descriptor := self._socket.fileno()) >= 0:
             try:
-                if (linger := self._session.linger) is None or not linger(descriptor):
-                    await self._trio.lowlevel.wait_readable(descriptor)
+                await self._trio.lowlevel.wait_readable(descriptor)
             except self._trio.ClosedResourceError:
                 break
             if data := self._receive_nowait(max_bytes):

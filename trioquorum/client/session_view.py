@@ -34,7 +34,6 @@ class SessionView(Protocol):
     last_acked_sent_at: float
     output_ready: anyio.Event
     send_nowait: Callable[[bytes], int] | None
-    linger: Callable[[int], bool] | None
     new_event: type[anyio.Event]
 
     @property

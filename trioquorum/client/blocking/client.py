@@ -94,7 +94,7 @@ class Client:
             renew=renew,
             request_bytes_max=request_bytes_max,
         )
-        self._shared = SharedClient(connect, on_state, wait=wait, may_linger=True)
+        self._shared = SharedClient(connect, on_state, wait=wait)
         self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
 
     def start(self) -> Self:
