@@ -1,7 +1,9 @@
 """Errors in an embedded peer: most restart it, a fatal one reaches the program, and sessions do not depend on it."""
 
+import sys
 import threading  # noqa: TID251 - a timer beside a blocking call
 from contextlib import ExitStack
+from functools import partial
 
 import anyio
 import pytest
@@ -119,3 +121,13 @@ def test_a_session_continues_through_another_member(fault, fail, tmp_path):
         fail(victim, None)
         wait_until("the peer serves again", lambda: victim.status().quorum)
         assert victim.hosts == hosts
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(("before", "after"), [(0.005, 0.0005), (0.02, 0.02)])
+def test_only_the_default_switch_interval_is_lowered(before, after, tmp_path, request):
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
+    sys.setswitchinterval(before)
+    (me,) = [f"127.0.0.1:{port}" for port in free_ports(1)]
+    with trioquorum.cluster(me, [me], tmp_path, settings=SMALL):
+        assert sys.getswitchinterval() == pytest.approx(after, rel=0.01)

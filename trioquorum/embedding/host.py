@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,6 +31,11 @@ from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 LOCK_RETRY_DELAY_S: Final = 0.1
 STOP_DELAY_S: Final = 0.1
 """Time for the successor of a lock that this instance has released to confirm its lease, before a handover."""
+
+DEFAULT_SWITCH_INTERVAL_S: Final = 0.005
+SWITCH_INTERVAL_S: Final = 0.0005
+"""After each system call the peer and the client wait for the GIL, about this long per computing thread. At Python's
+default, even a reconnection to another member outlasts the lease."""
 
 LOCK_FILE: Final = "cluster.lock"
 SIZE_FILE: Final = "cluster-size"
@@ -58,6 +64,8 @@ class InstanceHost:
 
     def start(self) -> None:
         """Start the thread, and raise any error of the first start of the instance."""
+        if round(sys.getswitchinterval(), 6) == DEFAULT_SWITCH_INTERVAL_S:
+            sys.setswitchinterval(SWITCH_INTERVAL_S)
         self._thread.start(partial(supervise, self._run, self._on_failure))
 
     def stop(self) -> None:

@@ -379,10 +379,8 @@ class Instance:
 
     def _publish(self) -> None:
         peer = self._peer
-        obstacle = self._obstacle
-        if peer is not None and peer.disk_is_full:
-            obstacle = f"the disk of {self._config.server.data_dir} is full"
-        plan = replace(self._plan, waiting_for=obstacle) if obstacle else self._plan
+        full = f"the disk of {self._config.server.data_dir} is full" if peer and peer.disk_is_full else ""
+        plan = replace(self._plan, waiting_for=full or self._obstacle or self._plan.waiting_for)
         status = summarize(self.report(), self._answers, plan, 0 if peer is None else peer.leader_id)
         status = replace(status, waiting_for=self._on_update(status) or status.waiting_for)
         self._port.notify_watchers(status_changed=status != self.status)
