@@ -31,6 +31,7 @@ from trioquorum.wire.records import (
     Op,
     PathResponse,
     PathWatchRequest,
+    ReconfigRequest,
     SetDataRequest,
     SetWatches,
     StatResponse,
@@ -629,3 +630,20 @@ def test_empty_server_list_is_rejected() -> None:
                 pytest.fail("connected to nobody")
 
     run("trio", main)
+
+
+@pytest.mark.parametrize(("leaving", "sent"), [([12], "12"), ("12", "12"), ((4, 5), "4,5"), ("4,5", "4,5")])
+def test_reconfig_does_not_split_a_string_into_characters(leaving: Any, sent: str) -> None:
+    async def serve(server: Server) -> None:
+        conversation = await server.accept()
+        await conversation.welcome()
+        xid, body = await conversation.expect(Op.RECONFIG)
+        assert ReconfigRequest.decode(body) == ReconfigRequest(None, sent, None, -1)
+        await conversation.reply(xid, DataResponse(b"", stat()))
+        await conversation.close_session()
+
+    async def use(server: Server) -> None:
+        async with connect(server.dial) as client:
+            await client.reconfig(leaving=leaving)
+
+    play("trio", serve, use)
