@@ -4,12 +4,11 @@ This file stands in for the drivers in ``peer/`` and ``pipeline/``: it moves pac
 machines ask for. Everything observable goes to ``outputs``, which ``replication.py`` routes and checks.
 """
 
+from tests.explorer.losses import FAULTS
 from tests.explorer.processes import Constant
 from tests.explorer.search import require
 from tests.zab.kit import payload, reconfig_payload, show
-from trioquorum.errors import CorruptLog, PeerProtocolError, RequestFailed
-from trioquorum.storage.advice import Diagnosis
-from trioquorum.storage.evidence import Evidence, Failure, OriginFacts, Trust
+from trioquorum.errors import PeerProtocolError, RequestFailed
 from trioquorum.storage.verdict import decide
 from trioquorum.wire.quorum import (
     PacketType as P,
@@ -69,7 +68,7 @@ class Replica:
     def __init__(self, sid, config):
         self.sid = sid
         self.accepted = self.current = self.flushed = 0
-        self.complete = True
+        self.loss = None
         self.damaged_up_to = None
         self.log = Constant()
         self.epoch_start = 0  # a leader's last zxid before its first transaction; lost in a crash
@@ -87,10 +86,17 @@ class Replica:
         return self.standing.epoch
 
     @property
+    def complete(self):
+        return self.loss is None
+
+    @property
     def standing(self):
-        loss = None if self.complete else Loss(LossKind.UNSPECIFIED, "lost")
         return Standing(
-            last_zxid=self.last_zxid, current_epoch=self.current, loss=loss, damaged_up_to=self.damaged_up_to
+            last_zxid=self.last_zxid,
+            current_epoch=self.current,
+            loss=self.loss,
+            damaged_up_to=self.damaged_up_to,
+            unknown_source=not self.complete and self.loss.kind is LossKind.UNKNOWN_SOURCE,
         )
 
     @property
@@ -164,19 +170,16 @@ class Replica:
         self.log = Constant()
         self.committed = self.last_seen = configuration(voters)
 
-    def lose_log(self):
-        """Lose every record but the first, and keep the epoch files."""
+    def lose(self, fault):
+        """Restart after one of ``losses.FAULTS``, in the state that the production verdict gives."""
         self.crash()
-        self.log, self.flushed = Constant(self.log[:1]), min(self.flushed, 1)
-        self.complete = decide(Evidence(origin=OriginFacts(tracked=True))).loss is None
-
-    def damage_log(self):
-        """Restart with a log that cannot be loaded, but whose last zxid can be read."""
-        self.crash()
-        self.damaged_up_to, self.log, self.flushed = max(self.last_zxid, self.damaged_up_to or 0), Constant(), 0
-        self.complete = (
-            decide(Evidence(trust=Trust(repair=True), failure=Failure(CorruptLog, Diagnosis("damaged")))).loss is None
-        )
+        records, evidence = FAULTS[fault](self)
+        self.log, self.flushed, self.current = Constant(records), len(records), evidence.current_epoch
+        verdict = decide(evidence)
+        self.damaged_up_to = verdict.damaged_up_to
+        # The protocol tells no other kinds apart, so the states that differ only in those are merged.
+        kind = LossKind.UNKNOWN_SOURCE if verdict.unknown_source else LossKind.UNSPECIFIED
+        self.loss = verdict.loss and Loss(kind, "lost", verdict.loss.usable)
 
     def learn_config(self, voters, version):
         """Adopt the newer committed configuration in another peer's vote."""
@@ -188,9 +191,9 @@ class Replica:
         self.role.advance(self)
 
     def join(self, leader, *position):
-        """Connect to ``leader``. A damaged replica is also given the leader's ``position``: its epoch and last zxid."""
+        """Connect to ``leader``. An incomplete replica is also given its ``position``: its epoch and last zxid."""
         self.leave()
-        state = self.learner_state()
+        state = self.learner_state() | {"last_zxid": self.standing.joinable_zxid}
         if position and not standing.vouches_for(self.standing, *position):
             state |= {"current_epoch": -1, "last_zxid": -1}
         self.role = Following(self, leader, Learner(self.sid, observer=False, **state))
@@ -273,7 +276,7 @@ class Following:
                 peer.set_epochs(epoch, peer.current)
             case effects.SetCurrentEpoch(epoch):
                 peer.set_epochs(peer.accepted, epoch)
-                peer.complete = True
+                peer.loss = None
             case effects.SendPacket(sent):
                 if not machine.serving:  # The leader ignores the second ACK of NEWLEADER.
                     self.send(peer, sent)
@@ -466,7 +469,7 @@ class Leading:
                 return agreement.ack_epoch(peer.sid, peer.epoch, peer.last_zxid)
             case Step.WRITE_CURRENT_EPOCH:
                 peer.set_epochs(peer.accepted, epoch)
-                peer.complete = True
+                peer.loss = None
             case Step.VERSION_FIRST_CONFIG:
                 if config := establishment.first_versioned_config(peer.membership, epoch):
                     peer.propose_config(config)
@@ -613,5 +616,5 @@ class Leading:
 
 def new_agreement(peer):
     agreement = EpochAgreement(peer.sid, peer.committed, peer.accepted, peer.last_seen, written_under=(peer.committed,))
-    agreement.set_leader_summary(peer.epoch, peer.last_zxid, complete=peer.complete)
+    agreement.set_leader_summary(peer.epoch, peer.last_zxid, complete=peer.complete, usable=peer.standing.usable)
     return agreement

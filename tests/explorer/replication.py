@@ -53,8 +53,8 @@ class Replication:
 
     The budgets limit how often each action occurs, after the actions in ``setup``. ``instant`` names what is not
     interleaved but happens at once: ``up`` (frames to a leader), ``handshake`` (frames to a learner that does not serve
-    yet), ``down`` (all frames to learners) and ``flush``. ``only`` restricts an action to some peers. With
-    ``keeps_epochs``, a lost disk loses only the end of its log; with ``damages``, its log is unreadable instead.
+    yet), ``down`` (all frames to learners) and ``flush``. ``only`` restricts an action to some peers. A lost
+    disk is empty afterwards, unless ``losses`` names the faults of ``losses.py`` that may strike it instead.
     With ``snapshots``, every synchronization is a SNAP.
     """
 
@@ -71,8 +71,7 @@ class Replication:
     reconfig: tuple = ()
     early_commit: bool = False
     snapshots: bool = False
-    keeps_epochs: bool = False
-    damages: bool = False
+    losses: tuple = ()
     instant: tuple = ()
     only: tuple = ()
     setup: str = ""
@@ -174,8 +173,7 @@ class ReplicationModel(Model):
         if left["crashes"]:
             yield "crash", peer.sid
         if left["lost_disks"]:
-            loss = "lose-log" if self.bounds.keeps_epochs else "lose-disk"
-            yield "damage-log" if self.bounds.damages else loss, peer.sid
+            yield from [("lose", peer.sid, fault) for fault in self.bounds.losses] or [("lose-disk", peer.sid)]
         for source in peers if left["transfers"] else ():
             if may_fetch(peer, source):
                 yield "transfer", peer.sid, source.sid
@@ -369,9 +367,7 @@ class World:
         if not self.disabled:
             self.call(sid, "leave")
             self.up[sid, leader] = self.down[sid, leader] = ()
-            position = (
-                () if self.peer(sid).damaged_up_to is None else (self.peer(leader).epoch, self.peer(leader).last_zxid)
-            )
+            position = () if self.peer(sid).complete else (self.peer(leader).epoch, self.peer(leader).last_zxid)
             self.call(sid, "join", leader, *position)
             self.deliver_up(sid, leader)
 
@@ -415,13 +411,9 @@ class World:
         self._before_data_loss(sid)
         self.call(sid, "lose_disk", self.model.voters)
 
-    def lose_log(self, sid):
+    def lose(self, sid, fault):
         self._before_data_loss(sid)
-        self.call(sid, "lose_log")
-
-    def damage_log(self, sid):
-        self._before_data_loss(sid)
-        self.call(sid, "damage_log")
+        self.call(sid, "lose", fault)
 
     def _before_data_loss(self, sid):
         """Returning from a data loss is assumed to outlast initLimit, so every discovery that it joined is over."""

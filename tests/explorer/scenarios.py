@@ -4,6 +4,7 @@ from itertools import combinations, permutations
 
 from tests.explorer.copy_in_discovery import CopyingElections, CopyingReplication
 from tests.explorer.election import Elections
+from tests.explorer.losses import FAULTS
 from tests.explorer.replication import Replication
 
 ATOMIC_JOIN = ("up", "handshake")
@@ -90,8 +91,11 @@ SCENARIOS = {
     ),
     "transfer": Replication(terms=2, writes=1, transfers=1, instant=ATOMIC_JOIN_AND_FLUSH),
     "lost-disk": Replication(terms=1, writes=1, lost_disks=1, transfers=1, instant=ATOMIC_JOIN),
-    "lost-log": Replication(terms=1, writes=1, lost_disks=1, transfers=1, keeps_epochs=True, instant=ATOMIC_JOIN),
-    "damaged-log": Replication(terms=1, writes=1, lost_disks=1, damages=True, instant=ATOMIC_JOIN),
+    "lost-log": Replication(
+        terms=1, writes=1, lost_disks=1, transfers=1, losses=("log-directory-lost",), instant=ATOMIC_JOIN
+    ),
+    "damaged-log": Replication(terms=1, writes=1, lost_disks=1, losses=("damaged",), instant=ATOMIC_JOIN),
+    "every-loss": Replication(terms=1, writes=1, lost_disks=1, losses=tuple(FAULTS), instant=ATOMIC_JOIN),
     "lost-disk-rejoin": Replication(writes=1, lost_disks=1, rejoins=1, early_commit=True),
     "lost-disk-deposed": Replication(
         terms=1, writes=1, lost_disks=1, rejoins=1, instant=ATOMIC_JOIN_AND_FLUSH, only=only(lead=(2,))
