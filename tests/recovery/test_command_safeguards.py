@@ -29,7 +29,7 @@ from trioquorum.offline import logs
 from trioquorum.peer import run as peer_run
 from trioquorum.refusals import ActiveRefusals
 from trioquorum.storage import async_log_file, disk, set_aside, verdict
-from trioquorum.storage.advice import Diagnosis, Remedy
+from trioquorum.storage.advice import Diagnosis
 from trioquorum.storage.system import System
 from trioquorum.zab import restores
 
@@ -190,7 +190,7 @@ SAFEGUARDS = {
         "belongs to user",
     ),
     "a log of ZooKeeper 3.4 names its setting": Safeguard(
-        stub(verdict, "_diagnose_missing_snapshot", Diagnosis("there is a log but no snapshot", Remedy.REPLACE_DATA)),
+        stub(verdict, "_diagnose_missing_snapshot", Diagnosis("there is a log but no snapshot")),
         case(commands.test_log_of_zookeeper_3_4_is_refused_with_the_setting_that_loads_it),
         "did not match",
     ),

@@ -28,7 +28,6 @@ class Remedy(Enum):
 
     # The files cannot be loaded.
     RESTORE_FILES = "restore {files}, or {replace_data}"
-    REPLACE_DATA = "{replace_data}"
     RENAME_FILE = "if it is a copy, move it out of the directory, otherwise rename {renaming}"
     REMOVE_RETURNED_FILES = "remove any log or snapshot that was put back, or restore the files, or {replace_data}"
     ACCEPT_COPIED_LOGS = (
@@ -56,6 +55,7 @@ class Remedy(Enum):
     REMOVE_ORIGIN = "remove it if the list of servers has not changed since this server last ran"
     RESTORE_EPOCH_FILE = "restore the file, or {replace_epochs}"
     REPLACE_EPOCHS = "{replace_epochs}"
+    COPY_MEMBERSHIP = "copy the file of another peer of this ensemble, which must be stopped"
 
     # A member is incomplete.
     START_OTHERS = (
@@ -64,6 +64,10 @@ class Remedy(Enum):
     )
     START_OTHERS_OR_REMOVE_FOREIGN_FILES = (
         f"start all other servers; if no leader is established, stop this one and {REMOVE_FOREIGN_FILES}"
+    )
+    START_OTHERS_OR_START_EMPTY = (
+        "start the other servers, from which this one copies the data; or put the missing files back and restart it. "
+        "To start the whole ensemble afresh, stop all servers, remove version-2/origin on each, and start them again"
     )
     KEEP_OTHERS_RUNNING = "keep the other servers running: this one copies the data from leader {leader}"
     RECOVER_BEST_REPLICA = (

@@ -188,6 +188,8 @@ def _decode_loss(file: _File) -> Loss | None:
         kind = LossKind.UNKNOWN_SOURCE
     elif re.fullmatch("the log was truncated to 0x[0-9a-f]+ by an operator", file.loss):
         kind = LossKind.TRUNCATED
+    elif file.loss.startswith("all snapshots and logs are gone"):
+        kind = LossKind.DATA_REMOVED
     else:
         kind = LossKind.UNSPECIFIED
     return Loss(kind, file.loss, file.usable)

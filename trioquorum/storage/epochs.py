@@ -169,7 +169,6 @@ def _parse_number(data: bytes) -> int:
 MEMBERSHIP_FILE: Final = "membership"
 NEXT_MEMBERSHIP_FILE: Final = "membership.next"
 """File with a proposed configuration, which other peers may already have committed."""
-_COPY_MEMBERSHIP: Final = "copy the file of another peer of this ensemble, which must be stopped"
 
 
 class Membership:
@@ -268,9 +267,8 @@ class Membership:
         for name, stored in ((MEMBERSHIP_FILE, self.committed), (NEXT_MEMBERSHIP_FILE, self.last_seen)):
             contradicts = 0 < logged.version == stored.version and not logged.has_same_quorums(stored)
             if contradicts and name in await self._disk.list():
-                raise StorageError(
-                    f"{name} has other voters than version {logged.version:x} of /zookeeper/config; {_COPY_MEMBERSHIP}"
-                )
+                problem = f"{name} has other voters than version {logged.version:x} of /zookeeper/config"
+                raise StorageError(Diagnosis(problem, Remedy.COPY_MEMBERSHIP))
         if self.state.supersedes_last_seen(logged) and not logged.has_same_quorums(self.last_seen):
             await self._set_last_seen(logged)
 
@@ -316,4 +314,4 @@ async def _read_config(disk: Disk, name: str) -> QuorumConfig:
             raise ConfigError("it is truncated: the last line must give the version")
         return parse_config(text)
     except (ConfigError, UnicodeDecodeError) as error:
-        raise StorageError(f"{name} cannot be read: {error}; {_COPY_MEMBERSHIP}") from None
+        raise StorageError(Diagnosis(f"{name} cannot be read: {error}", Remedy.COPY_MEMBERSHIP)) from None

@@ -219,7 +219,7 @@ class Recovery:
 
     async def _act(self, verdict: Verdict, evidence: Evidence) -> None:
         if verdict.loss is not None:
-            self._completeness.lose(verdict.loss)
+            self._completeness.loss = verdict.loss
         self.snapshot_end = 0 if evidence.snapshot is None else evidence.snapshot.end
         if verdict.failure is not None:
             await self._handle_failure(verdict, verdict.failure, evidence.trust)

@@ -20,7 +20,7 @@ from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.evidence import Evidence, Failure
 from trioquorum.storage.snapshot_source import Source, explain_source, judge_source
 from trioquorum.wire.zxid import COUNTER_MAX, zxid_counter, zxid_epoch
-from trioquorum.zab.losses import Loss, LossKind, worst_loss
+from trioquorum.zab.losses import DATA_REMOVED_TEXT, Loss, LossKind, worst_loss
 
 
 class Action(Enum):
@@ -60,7 +60,7 @@ def decide(evidence: Evidence) -> Verdict:
     else:
         is_trusted = evidence.trust.empty or evidence.has_initialize_marker
         action = Action.START_EMPTY if is_trusted else Action.START_UNTRUSTED
-    return Verdict(action, worst_loss(evidence.marker.loss, *assess(evidence)), explain_source(evidence))
+    return Verdict(action, worst_loss(_recorded_loss(evidence), *assess(evidence)), explain_source(evidence))
 
 
 # Files that cannot be loaded
@@ -137,9 +137,10 @@ def assess(evidence: Evidence) -> Iterator[Loss]:
     if evidence.has_resync_marker and not evidence.has_data:
         yield Loss(LossKind.SET_ASIDE, "the data was set aside by --resync", usable=False)
         return
-    if not evidence.has_data and evidence.current_epoch:
-        reason = "all snapshots and logs are gone, although currentEpoch shows that there were some"
-        yield Loss(LossKind.DATA_REMOVED, reason, usable=False)
+    logged = max(marker.zxid, origin.committed)
+    if not evidence.has_data and (evidence.current_epoch or (origin.is_standalone and logged)):
+        yield Loss(LossKind.DATA_REMOVED, DATA_REMOVED_TEXT, usable=_is_removal_resolved(evidence))
+        return
     if evidence.snapshot is not None and last < evidence.snapshot.end and not marker.fuzzy:
         yield torn_snapshot_loss(last, evidence.snapshot.end)
     if origin.tracked and not marker.exists:
@@ -148,7 +149,7 @@ def assess(evidence: Evidence) -> Iterator[Loss]:
     if last < marker.truncated_to:
         reason = f"the data ends at {last:#x}, but the truncation kept it up to {marker.truncated_to:#x}"
         yield Loss(LossKind.SHORT_OF_TRUNCATION, reason, usable=copied_in)
-    if last < (logged := max(marker.zxid, origin.committed)):
+    if last < logged:
         reason = f"the data ends at {last:#x}, but this server had logged {logged:#x}"
         yield Loss(LossKind.SHORT_LOG, reason, usable=copied_in or marker.loss is not None)
     if max(evidence.current_epoch, zxid_epoch(last)) < origin.epoch:
@@ -156,6 +157,22 @@ def assess(evidence: Evidence) -> Iterator[Loss]:
         yield Loss(LossKind.OLD_EPOCH, reason)
     if not origin.is_standalone and (reason := explain_source(evidence)):
         yield Loss(LossKind.UNKNOWN_SOURCE, reason)
+
+
+def _recorded_loss(evidence: Evidence) -> Loss | None:
+    """Return the loss that the ``complete`` file records. An operator may have resolved a removal since."""
+    loss = evidence.marker.loss
+    if loss is not None and loss.kind is LossKind.DATA_REMOVED and _is_removal_resolved(evidence):
+        return msgspec.structs.replace(loss, usable=True)
+    return loss
+
+
+def _is_removal_resolved(evidence: Evidence) -> bool:
+    """Return True if the removed snapshots and logs are back, or if ``origin`` is gone too, which gives them up."""
+    origin, marker = evidence.origin, evidence.marker
+    if not (origin.epoch or origin.is_standalone):
+        return True
+    return not marker.fuzzy and evidence.last_zxid >= max(origin.committed, marker.zxid, 1)
 
 
 def torn_snapshot_loss(last_zxid: int, snapshot_end: int) -> Loss:

@@ -12,13 +12,15 @@ import msgspec
 UNKNOWN_SOURCE_TEXT: Final = "does not continue this server's history"
 """Part of the reason of every ``UNKNOWN_SOURCE`` loss, because earlier versions recognize that kind by these words."""
 
+DATA_REMOVED_TEXT: Final = "all snapshots and logs are gone, although the other files show that there were some"
+
 
 class LossKind(StrEnum):
     """The evidence of a loss. The values are stored in the ``complete`` file."""
 
     DAMAGED = auto()  # The snapshots and logs cannot be loaded.
     SET_ASIDE = auto()  # An operator has started the server with --resync.
-    DATA_REMOVED = auto()  # Only the epoch files show that there was data.
+    DATA_REMOVED = auto()  # All snapshots and logs are gone, but not the other files.
     TORN_SNAPSHOT = auto()  # The log ends before the last transaction that the fuzzy snapshot reflects.
     LOG_DIRECTORY_LOST = auto()  # The ``complete`` file is missing.
     CORRUPT_MARKER = auto()  # The ``complete`` file cannot be parsed.
