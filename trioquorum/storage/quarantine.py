@@ -47,7 +47,7 @@ async def quarantine(disk: Disk, log: TxnLog, after: int, cut: int, events: Even
     if log.last_zxid <= after and not snapshots:
         return
     logs = [await _scan(log.disk, name, after, snapshots) for name in await log.files_from(after)]
-    shared = [each for each in logs if each.count and each.first <= after]
+    shared = [each for each in logs if each.wanted and each.first <= after]
     whole = [each for each in logs if each.is_damaged or each.first > after]
     async with _open_incident(disk, *[log.disk for _ in whole]) as incident:
         if shared:
@@ -56,7 +56,7 @@ async def quarantine(disk: Disk, log: TxnLog, after: int, cut: int, events: Even
             await incident.keep_log(log.disk, each, cut)
         if snapshots:
             await incident.keep(disk, snapshots[max(snapshots)])
-    count = sum(each.count for each in logs)
+    count = sum(each.wanted for each in logs)
     events.emit(DataQuarantined(after, count, incident.directory, incident.files))
 
 
@@ -70,7 +70,7 @@ async def quarantine_history(disk: Disk, log: TxnLog, cut: int, events: Events, 
     if not (zxid or log.last_zxid):
         return
     scanned = [await _scan(log.disk, name, zxid, {}) for name in await log.files_from(zxid)]
-    logs = [each for each in scanned if each.count or each.is_damaged]
+    logs = [each for each in scanned if each.wanted or each.is_damaged]
     async with _open_incident(disk, *[log.disk for _ in logs], routine=routine) as incident:
         if snapshot:
             await incident.keep(disk, snapshot)
@@ -79,7 +79,7 @@ async def quarantine_history(disk: Disk, log: TxnLog, cut: int, events: Events, 
     if routine:
         events.emit(DataRetained(incident.directory, incident.files))
     else:
-        events.emit(DataQuarantined(zxid, sum(each.count for each in logs), incident.directory, incident.files))
+        events.emit(DataQuarantined(zxid, sum(each.wanted for each in logs), incident.directory, incident.files))
 
 
 async def quarantine_tail(disk: Disk, log_disk: Disk, name: str, start: int, end: int) -> None:
@@ -99,13 +99,13 @@ async def quarantine_files(disk: Disk, files: Sequence[tuple[Disk, str]]) -> tup
 class _ScannedLog(NamedTuple):
     """A log file whose readable records go from zxid ``first`` to ``last``, and end at offset ``end``.
 
-    ``count`` is the number of records that must be saved.
+    ``wanted`` is the number of records that must be saved.
     """
 
     name: str
     first: int
     last: int
-    count: int
+    wanted: int
     end: int
     is_damaged: bool
 
