@@ -156,7 +156,8 @@ def _members(path: str, kind: type) -> Iterator[str]:
             names |= {it.argval for it in dis.get_instructions(constructor) if it.opname == "STORE_ATTR"}
     for name in names - set(getattr(kind, "__members__", ())):
         if not name.startswith("_") or name in PROTOCOL_METHODS:
-            is_method = inspect.isfunction(inspect.getattr_static(kind, name, None))
+            is_static = isinstance(inspect.getattr_static(kind, name, None), staticmethod)
+            is_method = inspect.isfunction(getattr(kind, name, None)) and not is_static
             yield _describe(f"{path}.{name}", getattr(kind, name, None), skip=is_method)
 
 

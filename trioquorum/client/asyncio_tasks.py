@@ -6,14 +6,14 @@ their locks. The client's tasks keep running until it is closed, or until it is 
 
 import asyncio
 import logging
-import sys
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Final, Self
 
 import anyio
 
-from trioquorum.client.error_groups import common_reason
+from trioquorum.client.failures import common_reason
+from trioquorum.runtime.loops import is_cancelled_by_anyio
 
 NAME: Final = "trioquorum.client"
 
@@ -26,7 +26,7 @@ class _Task(asyncio.Task[None]):
         self._on_cancelled = on_cancelled
 
     def cancel(self, msg: Any | None = None) -> bool:
-        if msg is not None and sys._getframe(1).f_globals.get("__name__", "").startswith("anyio."):
+        if is_cancelled_by_anyio(msg):
             return super().cancel(msg)
         if self._on_cancelled is not None and not self.done():
             self.get_loop().call_soon(self._on_cancelled)  # The loop may not be running at this moment.

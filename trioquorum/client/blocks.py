@@ -1,32 +1,35 @@
 """Blocks of the blocking client that hold a lock or the like, and the code that belongs to them.
 
-A thread cannot be cancelled. Where the async client would cancel a block, its handle is marked as lost instead, and
-every later client call of the block's code raises SESSIONEXPIRED. The znode stays until the code leaves the block, and
-so does the session of a client that is closed meanwhile.
+A thread cannot be cancelled. Where the async client would cancel a block, its handle is marked as lost instead. A block
+has a visible end, so the client may act on everything inside it. A bare ``acquire`` has none, so its effects are
+bounded:
 
-Code belongs to a block through its ``contextvars`` context, not its thread: pools reuse threads, and frameworks enter
-and exit one block in different threads.
+- Inside ``with``, ``handle.run`` or the work of ``run``, every call on any client raises SESSIONEXPIRED after a loss.
+  The znode stays until the code leaves the block, and so does the session of a client that is closed meanwhile.
+- After ``acquire``, only calls on the lock's own client raise, and only if the znode is gone: after a lapsed lease in a
+  surviving session, no other client can have had the lock. Closing waits half a session timeout for its ``release``.
+
+Code belongs to a block through its context's record, not its thread: pools reuse threads, and frameworks enter and exit
+one block in different threads.
 """
 
 from __future__ import annotations
 
 import math
 import os
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from contextvars import ContextVar
 from functools import partial
-from types import FrameType
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import trio
 
 from trioquorum.client.callbacks import reject_coroutine, require_sync
 from trioquorum.client.lease import CLOSED
-from trioquorum.client.recipes.callers import Caller
-from trioquorum.client.recipes.handles import RELEASED, LockHandle, get_hold, held_handles
+from trioquorum.client.ownership import Claim
+from trioquorum.client.recipes.handles import RELEASED, HandleScope, LockHandle, get_hold, held_handles
+from trioquorum.client.record import current_scopes
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import RequestFailed
 from trioquorum.process.latch import Latch
@@ -34,9 +37,6 @@ from trioquorum.process.trio_thread import ThreadTask
 
 T = TypeVar("T")
 H = TypeVar("H", bound=LockHandle)
-
-_OWNERSHIPS: Final[ContextVar[tuple[Ownership, ...]]] = ContextVar("_OWNERSHIPS", default=())
-_PROBE: Final[ContextVar[None]] = ContextVar("_PROBE")
 
 
 class Block:
@@ -67,7 +67,7 @@ class Block:
         return handle
 
     def _bind(self) -> None:
-        Ownership(self).begin()
+        BlockScope(self).enter()
 
     def _on_loss(self) -> None:
         for handle in self.handles:
@@ -96,113 +96,41 @@ class Block:
                 hold.listeners = [listener for listener in hold.listeners if listener != self._on_loss]
 
 
-class _Origin:
-    """The context and the pool job in which an object was created."""
-
-    def __init__(self) -> None:
-        self._probe = _PROBE.set(None)
-        self._job = _pool_job()
-
-    def _is_related(self) -> bool:
-        """Return False for another job of a plain ``ThreadPoolExecutor``, which runs unrelated jobs in one context."""
-        return self._job is None or self._job is _pool_job() or not self.is_original_context()
-
-    def is_original_context(self) -> bool:
-        """Return whether the caller runs in the context that created this object, and not in a copy."""
-        try:
-            _PROBE.reset(self._probe)  # A token is valid only in its own context.
-        except (ValueError, RuntimeError):
-            return False
-        self._probe = _PROBE.set(None)
-        return True
-
-
-class ThreadCaller(Caller, _Origin):
-    """The thread or pool job that calls ``acquire``."""
-
-    def __init__(self, lock: object) -> None:
-        Caller.__init__(self, lock)
-        _Origin.__init__(self)
-        self._thread = threading.current_thread()
-
-    def is_current(self) -> bool:
-        """Return whether the running code is this caller itself, and has not merely inherited it."""
-        return self.is_original_context()
-
-    def applies(self) -> bool:
-        """Return whether the running code, whose context contains this caller, works on its behalf."""
-        return self._is_related()
-
-    def has_ended(self) -> bool:
-        """Return whether the thread has ended, or its pool job has returned."""
-        if not self._thread.is_alive():
-            return True
-        frame = sys._current_frames().get(self._thread.ident or 0)
-        while frame is not None and frame is not self._job:
-            frame = frame.f_back
-        return self._job is not None and frame is None
-
-
-class Ownership(_Origin):
+class BlockScope(HandleScope):
     """Makes the client calls of the current context, and of its copies, depend on a block."""
 
-    def __init__(self, block: Block) -> None:
-        super().__init__()
+    def __init__(self, block: Block, claim: Claim | None = None) -> None:
+        super().__init__(claim)
         self.block = block
-        self.ended = False
+        self.handles, self.paths = block.held, {handle.path for handle in block.held}
+        self.is_bare = claim is not None and not claim.is_block
+        """True for the code after an ``acquire``, which has no visible end."""
 
-    def begin(self) -> None:
-        """Add this ownership to the current context."""
-        _OWNERSHIPS.set((*(each for each in _OWNERSHIPS.get() if not each.ended), self))
+    @property
+    def is_active(self) -> bool:
+        """False also in a forked child, where the block remains the parent's."""
+        return super().is_active and self.party.pid == os.getpid()
 
     def end(self) -> None:
-        """End this ownership, from any context."""
-        self.ended, self._job = True, None
-        _OWNERSHIPS.set(tuple(each for each in _OWNERSHIPS.get() if not each.ended))
-
-    def applies(self) -> bool:
-        """Return whether the calling code, whose context has this ownership, belongs to the block."""
-        return not self.ended and self.block.thread.pid == os.getpid() and self._is_related()
+        """End this scope in all contexts."""
+        self.retired = True
+        self.leave()
 
 
-def _pool_job() -> FrameType | None:
-    """Return the outermost frame of the job, if the caller runs in a worker of a ``ThreadPoolExecutor``."""
-    job, inner = None, None
-    frame: FrameType | None = None if threading.current_thread() is threading.main_thread() else sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__") == "concurrent.futures.thread":
-            job = inner
-        inner, frame = frame, frame.f_back
-    return job
+def block_scopes() -> list[BlockScope]:
+    """Return the scopes of the blocks that the calling code is inside, outermost first."""
+    return [each for each in current_scopes() if isinstance(each, BlockScope)]
 
 
 def current_blocks() -> Sequence[Block]:
     """Return the blocks that the calling code is inside, outermost first."""
-    ownerships = _OWNERSHIPS.get()
-    return [each.block for each in ownerships if each.applies()] if ownerships else ()
-
-
-def own_paths() -> set[str]:
-    """Return the znodes that cannot be released while the caller waits, because it holds them itself."""
-    own = (each for each in _OWNERSHIPS.get() if each.applies() and each.is_original_context())
-    return {handle.path for each in own for handle in each.block.held}
+    return [each.block for each in block_scopes()]
 
 
 def own_acquisitions(thread: BlockHost | None) -> list[Block]:
     """Return the blocks of a client's ``thread`` that the caller itself began with ``acquire``, innermost first."""
-    own = (each.block for each in reversed(_OWNERSHIPS.get()) if each.applies() and each.is_original_context())
+    own = (each.block for each in reversed(block_scopes()) if each.is_bare and each.party.is_current())
     return [block for block in own if block.release is not None and block.thread is thread]
-
-
-def current_lock() -> LockHandle:
-    """Return the handle of the innermost lock, leadership, queue entry or partition item that the caller holds.
-
-    Raises:
-        RuntimeError: the caller holds nothing.
-    """
-    if not (blocks := current_blocks()):
-        raise RuntimeError("current_lock() was called outside any lock, election, queue entry or partition item")
-    return blocks[-1].held[-1]
 
 
 Convert = Callable[[Any, Block], T]
@@ -225,8 +153,7 @@ class BlockActivity(Generic[T]):
         is_job: bool = False,
     ) -> None:
         self.block: Block | None = None
-        self.caller: Caller | None = None
-        """The caller of ``acquire``; None for a ``with`` block."""
+        self.claim: Claim | None = None
         self._thread = thread
         self._make = make
         self._convert = convert
@@ -236,7 +163,7 @@ class BlockActivity(Generic[T]):
         self._task = thread.prepare(self._hold, self._scope)
         self._task.on_done = self._settled.set
         self._value: list[T] = []
-        self._ownership: Ownership | None = None
+        self._block_scope: BlockScope | None = None
         self._succeeded = False
 
     async def _hold(self) -> None:
@@ -247,7 +174,7 @@ class BlockActivity(Generic[T]):
                 await self._leave.wait()
                 return
             self.block = block = Block(self._thread, in_job=self._in_job, is_work_callback=False)
-            block.owner, block.abandon = self._owner, self._leave.set
+            block.owner, block.abandon = self._owner, self.abandon
             self._thread.on_close.discard(self._scope.cancel)
             self._value.append(self._convert(value, block))
             # A loss cancels the async block, but the znode must stay until the program has left its own.
@@ -265,24 +192,31 @@ class BlockActivity(Generic[T]):
             if not self._value:
                 self._task.result()  # Raises the reason.
         if self.block is not None:
-            self._ownership = Ownership(self.block)
-            self._ownership.begin()
+            self._block_scope = BlockScope(self.block, self.claim)
+            self._block_scope.enter()
         return self._value[0]
 
     def finish(self) -> None:
         """Exit the async block normally. One that a forked child inherited remains the parent's."""
         self._succeeded = True
-        if self._ownership is not None:
-            self._ownership.end()
-        if not self.is_inherited:
+        if self._block_scope is not None:
+            self._block_scope.end()
+        if self._thread.pid == os.getpid():
             self._thread.call_soon(self._leave.set)
             self._thread.wait_for_exit(self._task)
 
     def abort(self) -> None:
         """Withdraw the attempt, or exit the async block as failed."""
         self._thread.call_soon(self._cancel)
-        if self._ownership is not None:
-            self._ownership.ended = True  # A finalizer must not change the context that it interrupts.
+        if self._block_scope is not None:
+            self._block_scope.retired = True  # A finalizer must not change the context that it interrupts.
+
+    def abandon(self) -> None:
+        """Exit the async block without waiting, because the program may never end it. ``finish`` reports a loss."""
+        self._succeeded |= self.claim is not None  # A lock's normal exit commits nothing, unlike a queue entry's.
+        self._thread.call_soon(self._leave.set)
+        if self._block_scope is not None:
+            self._block_scope.retired = True
 
     def _cancel(self) -> None:
         self._leave.set()
@@ -291,14 +225,9 @@ class BlockActivity(Generic[T]):
 
     def wait_stopped(self) -> None:
         """Wait until the async block has been exited."""
-        if self._ownership is not None:
-            self._ownership.end()
+        if self._block_scope is not None:
+            self._block_scope.end()
         self._thread.wait_for_exit(self._task)
-
-    @property
-    def is_inherited(self) -> bool:
-        """True in a forked child, where the block remains the parent's."""
-        return self._thread.pid != os.getpid()
 
     def is_own(self) -> bool:
         """Return whether the calling code runs inside this block."""
@@ -327,8 +256,8 @@ def in_thread(
         argument = convert(given, block)
 
         def call() -> T:
-            ownership = Ownership(block)
-            ownership.begin()
+            scope = BlockScope(block)
+            scope.enter()
             try:
                 result = work(argument)
             except Exception:
@@ -336,7 +265,7 @@ def in_thread(
             except BaseException as error:  # noqa: ASYNC103, BLE001 - in a worker thread
                 raise WorkExited(error) from None  # noqa: ASYNC104
             finally:
-                ownership.end()
+                scope.end()
             reject_coroutine(result, work)
             return result
 

@@ -6,16 +6,14 @@ in tests and simulations, provides both.
 """
 
 import math
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from types import BuiltinFunctionType
 from typing import Final
 
 import anyio
 
-from trioquorum.client.tasks import loop_clock
+from trioquorum.runtime.loops import is_freezegun_active, loop_clock
 
 RESUME_POLL_S: Final = 0.5
 """The longest sleep of a task that must notice a resume, which no timer reports."""
@@ -52,7 +50,7 @@ class SessionClock:
 
     def require_running(self) -> None:
         """Raise RuntimeError if freezegun has stopped the event loop's clock, so that no timeout would expire."""
-        if not self._is_real or isinstance(time.monotonic, BuiltinFunctionType) or "freezegun" not in sys.modules:
+        if not self._is_real or not is_freezegun_active():
             return
         before, until = anyio.current_time(), elapsed_s() + FROZEN_PROBE_S
         while anyio.current_time() == before:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 import anyio
 from anyio.abc import ByteStream, SocketAttribute, SocketStream
 
-from trioquorum.client.tasks import on_trio
 from trioquorum.portable import ASYNCIO_LACKS_READINESS
+from trioquorum.runtime.loops import on_trio
 
 if TYPE_CHECKING:
     import asyncio  # noqa: TID251 - the client also runs on asyncio

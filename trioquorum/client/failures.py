@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import anyio
 
 from trioquorum.client.callbacks import LOGGER
-from trioquorum.errors import Code, RequestFailed
+from trioquorum.errors import Code, RequestFailed, leaves
 
 T = TypeVar("T")
 
@@ -26,6 +26,7 @@ BACKOFF_S_MAX: Final = 2.0
 WARNING_INTERVAL_S: Final = 30.0
 
 _UNKNOWN: Final = frozenset((Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT, Code.OPERATIONTIMEOUT, Code.SESSIONMOVED))
+_MOST_SEVERE_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
 _TRANSIENT: Final = {
     Code.SYSTEMERROR: "the servers refuse writes, for example because their disk or memory is nearly full",
     Code.THROTTLEDOP: "the server is overloaded and throttles requests",
@@ -48,6 +49,12 @@ def classify(error: RequestFailed) -> FailureKind:
     if error.code in _UNKNOWN:
         return FailureKind.UNKNOWN
     return FailureKind.TRANSIENT if error.code in _TRANSIENT else FailureKind.FINAL
+
+
+def common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
+    """Return the most severe error of a group that holds only lost-server errors, and None for any other group."""
+    found = {error.code if isinstance(error, RequestFailed) else None: error for error in leaves(group)}
+    return found[min(found, key=_MOST_SEVERE_FIRST.index)] if found.keys() <= set(_MOST_SEVERE_FIRST) else None
 
 
 class Backoff:

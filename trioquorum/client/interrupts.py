@@ -12,8 +12,6 @@ Freeing the guard aborts the activity. A finished activity has no guard, so norm
 
 from __future__ import annotations
 
-import dis
-import sys
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -24,13 +22,13 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from trioquorum.client.callbacks import require_sync
-from trioquorum.client.recipes.callers import select_own
+from trioquorum.client.ownership import select_only
+from trioquorum.runtime.parties import is_called_by_with_statement
 
 F = TypeVar("F", bound=Callable[..., Any])
 V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
-_WITH_OPCODES: Final = frozenset(dis.opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in dis.opmap)
 _GUARDS: Final[dict[object, weakref.ref[Any]]] = {}
 _STARTING: Final = threading.local()
 """``statement`` is the ``with`` statement that has looked up ``__exit__``, and calls ``__enter__`` next."""
@@ -65,12 +63,12 @@ class _Statement:
 
 
 def _exit(context: InterruptSafeContext[Any], kind: type[BaseException] | None, *_: object) -> None:
-    context._exit(context._select(), failed=kind is not None)
+    context._exit(context._select(None), failed=kind is not None)
 
 
 def _exit_statement(statements: list[_Statement], kind: type[BaseException] | None, *_: object) -> None:
     context, activity = statements[0].context, statements[0].activity
-    context._exit(activity or context._select(), failed=kind is not None)
+    context._exit(context._select(activity), failed=kind is not None)
 
 
 class _ExitMethod:
@@ -79,8 +77,7 @@ class _ExitMethod:
     def __get__(self, context: InterruptSafeContext[Any] | None, _: object = None) -> Callable[..., None]:
         if context is None:
             return _exit
-        caller = sys._getframe(1)
-        if caller.f_code.co_code[caller.f_lasti] not in _WITH_OPCODES:
+        if not is_called_by_with_statement():
             return MethodType(_exit, context)
         statements: list[_Statement] = []
         bound_exit = partial(_exit_statement, statements)
@@ -130,8 +127,12 @@ class InterruptSafeContext(ABC, Generic[V]):
             self._withdraw(activity)
             raise
 
-    def _select(self) -> Activity[V] | None:
-        return select_own(list(self._activities), lambda each: each.is_own())
+    def _select(self, activity: Activity[V] | None) -> Activity[V] | None:
+        """Return the activity that an exit ends. ``activity`` is that of the ``with`` statement, if there is one."""
+        activities = list(self._activities)
+        return (
+            activity or next((each for each in reversed(activities) if each.is_own()), None) or select_only(activities)
+        )
 
     def _exit(self, activity: Activity[V] | None, *, failed: bool) -> None:
         if activity is None:

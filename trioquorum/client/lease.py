@@ -26,6 +26,8 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
 
+from trioquorum.client.ownership import Claim
+
 LEASE_SHARE: Final = 0.95
 """Share of the session timeout that a lease lasts; the rest is for clock drift and for the holder to stop."""
 
@@ -166,11 +168,13 @@ class Lease:
     def end(self, reason: str) -> None:
         """End the lease together with its session."""
         self._lose(reason)
+        for hold in tuple(self.holds):
+            hold.mark_gone(reason)
         self.expires_at = -math.inf
 
 
 class Hold:
-    """The claim of running code on an ephemeral znode. ``loss_reason`` may be called from any thread."""
+    """The state of an ephemeral znode that running code relies on. ``loss_reason`` may be called from any thread."""
 
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
@@ -178,12 +182,18 @@ class Hold:
         """Why the hold was marked as lost; empty until then."""
         self.listeners: list[Callable[[], object]] = []
         """Called once, on the event loop, when the hold is marked as lost."""
+        self.gone = ""
+        """Why the znode no longer exists; empty until that is known. A lapsed lease alone does not delete it."""
+        self.on_gone: set[Callable[[], object]] = set()
+        self.claim: tuple[object, Claim] | None = None
+        """The identity of the lock object through which ``release`` can end the hold, and its claim there."""
         self.users: set[object] = set()
         """One token for each task or thread that works under the hold. Any thread may add and remove its own."""
-        self.possible_users: set[object] = set()
-        """Executor calls that began after the task that called ``acquire`` had ended, in any context."""
-        self.users_unknown = False
-        """True if that task has ended and an unrelated one releases the hold, so no context identifies its users."""
+        self.executor_calls: set[object] = set()
+        """The ``run_in_executor`` jobs that were submitted under the hold, and are pending or running."""
+        self.ended = False
+        """True once all its blocks have ended; no later thread becomes a user."""
+        self.has_unattributed_users: Callable[[], bool] = lambda: False
         self.scopes: WeakSet[object] = WeakSet()
         """Not empty while a ``contextvars`` context exists whose code would work under the hold."""
         self.orphaned: Callable[[], bool] = lambda: False
@@ -196,6 +206,13 @@ class Hold:
         if not self.reason and self.lease.clock() >= self.lease.expires_at:
             return self.lease.with_lag(LEASE_EXPIRED)
         return self.reason
+
+    def mark_gone(self, reason: str) -> None:
+        """Mark the hold as lost, and its znode as deleted."""
+        self.lose(reason)
+        self.gone = self.gone or reason
+        for listener in tuple(self.on_gone):
+            listener()
 
     def lose(self, reason: str) -> None:
         """Mark the hold as lost, unless it already is."""

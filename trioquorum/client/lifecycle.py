@@ -21,6 +21,7 @@ from trioquorum.errors import RequestFailed
 from trioquorum.wire.records import Op
 
 CLOSE_TIMEOUT_MS = 1_000  # how long a close or release waits for an unresponsive server
+CLOSE_GRACE_FRACTION = 0.5  # of the session timeout: how long closing waits for the holder of a bare ``acquire``
 IDLE_CLOSE_S = 1.0  # after all tasks of the program were cancelled, close the session once it is idle this long
 
 
@@ -34,6 +35,8 @@ class Lifecycle:
         """True once the client is being closed; nothing new can be acquired."""
         self.closed_by: int | None = None
         """The id of the task that first asked to close the client."""
+        self.grace_ends_at = math.inf
+        """The event loop's time from which closing no longer waits for the holder of a bare ``acquire``."""
         self.stop: Callable[[], Awaitable[object]] | None = None
         """An additional shutdown step that ``close`` runs once."""
         self.started, self.finished = anyio.Event(), anyio.Event()
@@ -112,7 +115,7 @@ class Lifecycle:
     async def _wait_for_holders(self) -> None:
         """Cancel every block that holds something, and wait until its code has stopped, before its znode is deleted."""
         lease, keeper = self._session.lease, self._lease_keeper
-        self.closing = True
+        self.closing, self.grace_ends_at = True, anyio.current_time() + CLOSE_GRACE_FRACTION * lease.timeout_s
         lease.lose_holds(CLOSED)
         warn_at = anyio.current_time() + CLOSE_TIMEOUT_MS / 1000
         while not all(hold.orphaned() for hold in lease.holds):

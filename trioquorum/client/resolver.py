@@ -13,8 +13,9 @@ from typing import Any, Final, Generic, TypeVar
 import anyio
 
 from trioquorum.client.clock import elapsed_s
-from trioquorum.client.tasks import loop_getter, on_trio
+from trioquorum.client.tasks import loop_getter
 from trioquorum.errors import ConnectFailed
+from trioquorum.runtime.loops import on_trio
 
 T = TypeVar("T")
 

@@ -15,7 +15,8 @@ from typing import Any, Protocol, cast
 import anyio
 from anyio.abc import TaskGroup
 
-from trioquorum.client.error_groups import common_reason
+from trioquorum.client.failures import common_reason
+from trioquorum.runtime.loops import on_trio
 
 
 @asynccontextmanager
@@ -59,38 +60,11 @@ class _TrioGroup:
         self._tasks.cancel_scope.cancel()
 
 
-def on_trio() -> bool:
-    """Return whether the caller runs under Trio, without importing Trio."""
-    trio = sys.modules.get("trio")
-    return trio is not None and bool(trio.lowlevel.in_trio_run())
-
-
 def loop_getter() -> Callable[[], object]:
     """Return a fast function that identifies the running event loop; without one it raises RuntimeError."""
     if on_trio():
         return cast("Callable[[], object]", sys.modules["trio"].lowlevel.current_trio_token)
     return cast("Callable[[], object]", sys.modules["asyncio"].get_running_loop)
-
-
-def loop_clock() -> tuple[Callable[[], float], bool]:
-    """Return the running event loop's clock, as a function that any thread may call, and whether it is real time."""
-    if on_trio():
-        clock = sys.modules["trio"].lowlevel.current_clock()
-        return clock.current_time, getattr(clock, "counts_real_time", type(clock).__name__ == "SystemClock")
-    asyncio = sys.modules["asyncio"]
-    loop = asyncio.get_running_loop()
-    # Loops with virtual time replace the method in Python; uvloop implements it in C.
-    code = getattr(loop.time, "__code__", None)
-    return loop.time, type(loop).__module__.startswith("uvloop") or code in (None, asyncio.BaseEventLoop.time.__code__)
-
-
-def task_ended() -> Callable[[], bool]:
-    """Return a function that tells whether the current task has ended."""
-    if on_trio():
-        coroutine = sys.modules["trio"].lowlevel.current_task().coro
-        return lambda: getattr(coroutine, "cr_frame", True) is None
-    task = sys.modules["asyncio"].current_task()
-    return (lambda: False) if task is None else task.done
 
 
 @asynccontextmanager

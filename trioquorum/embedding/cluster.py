@@ -23,9 +23,8 @@ import anyio.to_thread
 from trioquorum.client import Client, Connection, State, blocking
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import NO_CHROOT
-from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.client.session import Session
-from trioquorum.client.tasks import loop_getter, on_trio
+from trioquorum.client.tasks import loop_getter
 from trioquorum.client.threads import SharedClient
 from trioquorum.config import ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
@@ -38,6 +37,8 @@ from trioquorum.embedding.membership import SERVER_ID_MAX, Roster
 from trioquorum.embedding.standby import read_port
 from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import ConfigError
+from trioquorum.runtime.green_threads import refuse_green_threads
+from trioquorum.runtime.loops import on_trio
 from trioquorum.transport import LOOPBACK, Address
 from trioquorum.wire.sasl import DigestClient
 from trioquorum.zab.heartbeats import HEARTBEATS_PER_SESSION_TIMEOUT

@@ -10,13 +10,13 @@ from typing import Any, Final, Self
 import anyio.to_thread
 import trio
 
-from trioquorum.client.green_threads import refuse_green_threads
 from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.events import Events
 from trioquorum.peer.run import Surroundings, serve as serve_peer
 from trioquorum.process.program_log import log_events
 from trioquorum.process.trio_thread import TrioThread
+from trioquorum.runtime.green_threads import refuse_green_threads
 from trioquorum.transport import Address
 
 LOCAL: Final = f"{STANDALONE_CLIENT.host}:{STANDALONE_CLIENT.port}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -12,6 +10,7 @@ import trio
 
 from trioquorum.process.clocks import monotonic_s
 from trioquorum.process.latch import Latch
+from trioquorum.runtime.workers import forget_inherited_workers
 
 T = TypeVar("T")
 StartedT = TypeVar("StartedT")
@@ -59,7 +58,7 @@ class TrioThread(Generic[StartedT]):
         Raises:
             Exception: ``main`` failed during startup. The thread is stopped then, as it is if this call is interrupted.
         """
-        _forget_inherited_workers()
+        forget_inherited_workers()
         started = _Result[StartedT]()
         self._stopping = False
         # A daemon thread, so that a server that was never stopped does not block the program's exit.
@@ -298,25 +297,6 @@ class ThreadTask(_Result[T]):
     def _cancel(self) -> None:
         self._scope.cancel()
         self.fail_unless_started()
-
-
-_workers_pids = {os.getpid()}
-"""Contains this process if Trio's cached worker threads exist in it."""
-
-
-def _forget_inherited_workers() -> None:
-    """Empty Trio's cache of idle threads after a fork that skipped Python's at-fork hooks, as uWSGI's does.
-
-    Raises:
-        RuntimeError: this version of Trio does not allow it, so work given to those threads would never run.
-    """
-    if os.getpid() not in _workers_pids:
-        cache = getattr(sys.modules.get("trio._core._thread_cache"), "THREAD_CACHE", None)
-        if (idle := getattr(cache, "_idle_workers", None)) is None:
-            advice = "run uWSGI with --py-call-uwsgi-fork-hooks or --lazy-apps"
-            raise RuntimeError(f"this process was forked without Python's at-fork hooks; {advice}")
-        idle.clear()
-        _workers_pids.add(os.getpid())
 
 
 def unwrap_group(error: BaseException) -> BaseException:

@@ -15,7 +15,8 @@ while the first thread keeps the session alive.
 
 A thread cannot be cancelled. Where the async client would cancel a block because its lock is lost, a block here
 continues, and ``handle.lost`` is true. From then on, every client call inside the block raises SESSIONEXPIRED, and so
-does the end of the block. The client never deletes the lock's znode before the thread has left the block.
+does the end of the block. The client never deletes the lock's znode before the thread has left the block. After a bare
+``acquire``, only calls on the lock's own client raise, and only if the znode is gone.
 
 In a forked child, the first call opens a new session, and caches follow the tree again. Locks and candidacies remain
 the parent's: in the child ``lost`` is true and ``is_leader`` is false.
@@ -37,9 +38,8 @@ from trioquorum.client.blocking.coordination import (
 )
 from trioquorum.client.blocking.elections import Candidacy, Election
 from trioquorum.client.blocking.locks import Lock, MultiLock, ReadWriteLock, Semaphore
-from trioquorum.client.blocks import current_lock
 from trioquorum.client.core import State as State
-from trioquorum.client.recipes.handles import LockHandle
+from trioquorum.client.recipes.handles import LockHandle, current_lock
 from trioquorum.errors import Code as Code, RequestFailed as RequestFailed, TimedOut as TimedOut
 
 __all__ = [

@@ -11,11 +11,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 import anyio
 
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import (
-    Block,
-    BlockActivity,
-    Convert,
-)
+from trioquorum.client.blocks import Block, BlockActivity, Convert
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.interrupts import Activity, ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.handles import LockHandle

@@ -9,12 +9,7 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar, overload
 
 from trioquorum.client import recipes
-from trioquorum.client.blocking.base import (
-    _BackgroundActivity,
-    _BackgroundRecipe,
-    _Recipe,
-    _wait_for,
-)
+from trioquorum.client.blocking.base import _BackgroundActivity, _BackgroundRecipe, _Recipe, _wait_for
 from trioquorum.client.blocking.client import Client
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext

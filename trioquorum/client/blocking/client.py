@@ -23,9 +23,7 @@ from trioquorum.wire.records import Op
 
 # isort: split
 # After ``threads``, which explains a failure to import Trio.
-from trioquorum.client.blocks import (
-    own_acquisitions,
-)
+from trioquorum.client.blocks import own_acquisitions
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -109,11 +107,13 @@ class Client:
     def close(self) -> None:
         """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
 
-        Held locks are marked as lost, and queue jobs may finish. The session stays open until that code has returned.
-        This call waits for the work of ``run`` calls, but not for ``with`` blocks, and never for its own caller.
+        Held locks are marked as lost, and queue jobs may finish. The session stays open until that code has returned,
+        but waits only half a session timeout for the ``release`` of an ``acquire``. This call waits for the work of
+        ``run`` calls, but not for ``with`` blocks, and never for its own caller.
         """
         for block in own_acquisitions(self._shared._thread):  # This may be a signal handler inside the holder.
-            LOGGER.warning("the session stays open until release() is called for %s", block.held[-1].path)
+            message = "the session stays open until release() is called for %s, for at most half a session timeout"
+            LOGGER.warning(message, block.held[-1].path)
         self._shared.close()
 
     def __enter__(self) -> Self:

@@ -6,18 +6,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from trioquorum.client import recipes
-from trioquorum.client.blocking.base import (
-    _handle,
-    _Recipe,
-    _wait_for,
-    _wrap_context_manager,
-    _wrap_recipe_method,
-)
+from trioquorum.client.blocking.base import _handle, _Recipe, _wait_for, _wrap_context_manager, _wrap_recipe_method
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import (
-    Block,
-    in_thread,
-)
+from trioquorum.client.blocks import Block, in_thread
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.threads import ClientThread
 

@@ -19,11 +19,7 @@ from trioquorum.client.blocking.base import (
     _wrap_recipe_method,
 )
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import (
-    BlockActivity,
-    current_blocks,
-    in_thread,
-)
+from trioquorum.client.blocks import BlockActivity, current_blocks, in_thread
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.handles import LockHandle

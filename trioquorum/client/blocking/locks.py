@@ -2,93 +2,93 @@
 
 from __future__ import annotations
 
-import sys
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial, update_wrapper
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
-from weakref import WeakKeyDictionary
-
-import trio
 
 from trioquorum.client import recipes
-from trioquorum.client.blocking.base import (
-    _handle,
-    _handles,
-    _Recipe,
-    _wrap_context_manager,
-    _wrap_recipe_method,
-)
+from trioquorum.client.blocking.base import _handle, _handles, _Recipe, _wrap_context_manager, _wrap_recipe_method
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import (
-    BlockActivity,
-    Convert,
-    ThreadCaller,
-)
+from trioquorum.client.blocks import BlockActivity, Convert
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.interrupts import Activity, ActivityBlock, InterruptSafeContext
-from trioquorum.client.recipes.callers import Caller, find_caller, register_caller, select_own, select_release
+from trioquorum.client.ownership import Claim, Phase
+from trioquorum.client.recipes.claims import Claims, SharedLock
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.waiters import Names
-from trioquorum.client.tasks import task_ended
+from trioquorum.client.record import current_party, record_attempt
+from trioquorum.client.threads import ClientThread
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-class _Submitter(ThreadCaller):
-    """The thread, pool job or task that looks up ``lock.acquire``, to call it or to pass it to a pool."""
+class _SubmittedMethod:
+    """Makes a method act for the code that looks it up, as in ``pool.submit(lock.release)``.
 
-    def __init__(self, key: object) -> None:
-        super().__init__(key)
-        asyncio = sys.modules.get("asyncio")
-        in_task = trio.lowlevel.in_trio_task() or (asyncio is not None and asyncio._get_running_loop() is not None)
-        self._task_ended: Callable[[], bool] = task_ended() if in_task else lambda: False
+    ``bind`` runs in that code, and returns the callable. The class itself shows the plain ``method``.
+    """
 
-    def has_ended(self) -> bool:
-        return self._task_ended() or super().has_ended()
+    def __init__(self, method: Callable[..., Any], bind: Callable[[Any], Callable[..., Any]]) -> None:
+        self._method = method
+        self._bind = bind
 
-
-class _EarlyRelease(ThreadCaller):
-    """The code that has called ``release`` inside ``with lock:``, and has yet to exit that block."""
-
-    def __init__(self, lock: object, earlier: Iterable[object]) -> None:
-        super().__init__(lock)
-        self.earlier = set(earlier)
-        """The lock's activities at the time of the release. The exit of the block must not end them."""
+    def __get__(self, lock: object, _: object = None) -> Callable[..., Any]:
+        return self._method if lock is None else update_wrapper(self._bind(lock), MethodType(self._method, lock))
 
 
-class _Lockable(_Recipe[R], InterruptSafeContext[T]):
+class _Attempt(BlockActivity[T]):
+    """The activity of one claim, whose phase follows it."""
+
+    claim: Claim
+    claims: Claims[_Attempt[T]]
+    handles: Sequence[LockHandle]
+
+    def start(self) -> T:
+        value = super().start()
+        self.handles = () if self.block is None else self.block.held
+        self.claims.hold(self)
+        return value
+
+    def finish(self) -> None:
+        self.claims.end(self.claim)
+        super().finish()
+
+    def abort(self) -> None:
+        super().abort()
+        if self.claim.phase is not Phase.ENDED:  # After an early release, the block has yet to be exited.
+            self.claim.is_open = False
+        self.claims.end(self.claim)
+
+
+class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
     """A lock that any number of threads may share; each of them waits for its own turn."""
 
     def __init__(self, client: Client, create: Callable[[AsyncClient], R], convert: Convert[T]) -> None:
         _Recipe.__init__(self, client, create)
         InterruptSafeContext.__init__(self)
         self._convert = convert
-        self._submitters: WeakKeyDictionary[BlockActivity[T], Caller] = WeakKeyDictionary()
-        self._early_releases: dict[Activity[T], _EarlyRelease] = {}
+        self._claims = Claims()
 
-    if not TYPE_CHECKING:
-
-        def __getattribute__(self, name: str) -> object:
-            """Bind ``acquire`` and ``release`` to their submitter, which ``recipes/callers.py`` explains."""
-            found = object.__getattribute__(self, name)
-            if name == "acquire" and getattr(found, "__func__", None) is _Lockable.acquire:
-                return update_wrapper(partial(self._acquire, register_caller(self._submitters, _Submitter)), found)
-            if name == "release" and getattr(found, "__func__", None) is _Lockable.release:
-                return update_wrapper(partial(self._release, find_caller(self._submitters)), found)
-            return found
-
-    def _new_activity(self, data: bytes = b"", timeout: float | None = None) -> BlockActivity[T]:
+    def _prepare(self, data: bytes, timeout: float | None) -> tuple[ClientThread, Callable[[], Any], Convert[T]]:
         thread = self._shared.running()
         lock = cast("Lockable[Any]", self._recipe_for_thread(thread))
-        return BlockActivity(thread, partial(lock.held, data, timeout=timeout), self._convert)
+        return thread, partial(lock.held, data, timeout=timeout), self._convert
+
+    def _new_activity(self, claim: Claim | None = None, timeout: float | None = None) -> _Attempt[T]:
+        attempt = _Attempt(*self._prepare(b"", timeout))
+        attempt.claims, attempt.claim = self._claims, claim or self._claims.begin(is_block=True)
+        attempt.claim.call = weakref.ref(attempt)
+        return attempt
 
     def held(self, data: bytes = b"", *, timeout: float | None = None) -> AbstractContextManager[T]:
         """Return a block like ``with lock:``, with another identifier or timeout than the lock's."""
-        return ActivityBlock(partial(self._new_activity, data, timeout))
+        return ActivityBlock(lambda: BlockActivity(*self._prepare(data, timeout)))
 
     @overload
     def acquire(self, blocking: Literal[True] = True, timeout: float | None = None) -> T: ...
@@ -99,21 +99,31 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
         """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
 
+        A thread cannot be cancelled, so a cancelled ``to_thread(lock.acquire)`` continues, and may acquire the lock
+        later. Pass ``timeout``, or use the async client.
+
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
         """
-        return self._acquire(register_caller(self._submitters, _Submitter), blocking, timeout)
+        return self._acquire([], blocking, timeout)
 
-    def _acquire(self, submitter: Caller, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
-        caller = register_caller(self, ThreadCaller).begin_attempt()
-        submitter.begin_attempt()
-        activity = self._new_activity(timeout=timeout if blocking else 0)
-        activity.caller, self._submitters[activity] = caller, submitter
+    def _bind_acquire(self) -> Callable[..., T | Literal[False]]:
+        claim = self._claims.begin(is_block=False)
+        claim.call = weakref.ref(call := partial(self._acquire, [claim]))
+        return call
+
+    def _acquire(
+        self, submitted: list[Claim], blocking: bool = True, timeout: float | None = None
+    ) -> T | Literal[False]:
+        try:
+            record_attempt(self._claims, current_party(), claim := submitted.pop())
+        except IndexError:  # The method was looked up once, and is called again.
+            claim = self._claims.begin(is_block=False)
+        activity = self._new_activity(claim, timeout if blocking else 0)
         try:
             value = self._enter(activity)
             if activity.block is not None:
                 activity.block.release = partial(self._withdraw, activity)
-            caller.failed = submitter.failed = False
             return value
         except TimedOut:
             if blocking:
@@ -124,71 +134,30 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T]):
                 self._withdraw(activity)
             raise
 
-    def release(self) -> bool:
-        """Release the lock that ``acquire`` took; return False if there is none.
+    def release(self, handle: T | Literal[False] | None = None) -> bool:
+        """Release the acquisition that returned ``handle``, or by default the caller's; return False if there is none.
+
+        Pass ``handle`` if threads share this object. Without it, a thread or pool job that has no attempt of its own or
+        of its submitter on record releases the only holder, even if another job has just failed on its behalf.
 
         Raises:
             RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
+            RuntimeError: there is no ``handle``, the caller holds nothing, and several others do.
+            ValueError: ``handle`` belongs to another lock object.
         """
-        return self._release(find_caller(self._submitters))
+        return self._release((), handle)
 
-    def _release(self, submitter: Caller | None) -> bool:
-        activities = [each for each in cast("list[BlockActivity[T]]", list(self._activities)) if not each.is_inherited]
-        activity = next((each for each in reversed(activities) if each.is_own()), None)
-        if activity is None or activity.caller is not None:  # Only its own code may end a ``with`` block early.
-            acquired = {each: each.caller for each in activities if each.caller is not None}
-            activity = self._select_acquisition(acquired, submitter)
-        else:
-            self._early_releases[activity] = _EarlyRelease(self, activities)
-        super()._exit(activity, failed=False)
-        return activity is not None
+    def _release(self, submitted: Sequence[Claim], handle: object = None) -> bool:
+        attempt = self._claims.select_release(handle, submitted, may_end_block=True)
+        self._exit(attempt, failed=False)
+        return attempt is not None
 
-    def _own_activities_since(self, release: _EarlyRelease) -> list[BlockActivity[T]]:
-        activities = cast("list[BlockActivity[T]]", list(self._activities))
-        return [each for each in activities if each not in release.earlier and each.is_own()]
+    if not TYPE_CHECKING:
+        acquire = _SubmittedMethod(acquire, _bind_acquire)
+        release = _SubmittedMethod(release, lambda lock: partial(lock._release, lock._claims.attempts()))
 
-    def _select(self) -> Activity[T] | None:
-        """Return the caller's innermost block, even if it was released early and another thread holds the lock now."""
-        for activity, release in reversed(self._early_releases.copy().items()):
-            is_own = release.is_current() and release.applies()
-            if is_own and all(each.caller is not None for each in self._own_activities_since(release)):
-                return activity
-        return super()._select()
-
-    def _exit(self, activity: Activity[T] | None, *, failed: bool) -> None:
-        """Exit a block. If it was released early and its code has acquired the lock again, end that acquisition."""
-        if activity is not None and (release := self._early_releases.pop(activity, None)) is not None:
-            acquired = [each for each in self._own_activities_since(release) if each.caller is not None]
-            activity = acquired[-1] if acquired else activity
-        super()._exit(activity, failed=failed)
-
-    def _select_acquisition(
-        self, acquired: dict[BlockActivity[T], Caller], submitter: Caller | None
-    ) -> BlockActivity[T] | None:
-        caller = find_caller(self)
-        if caller is not None and (submitter is None or caller.is_current()):  # An inherited caller may be outdated.
-            if submitter is not None:
-                submitter.failed = False
-            return select_release(caller, acquired, BlockActivity.is_own)
-        submitters = {each: self._submitters[each] for each in acquired}
-        if submitted := [each for each in acquired if submitters[each] is submitter]:
-            return select_own(submitted, BlockActivity.is_own)  # A dispatcher may submit for several holders.
-        return select_release(submitter, submitters, BlockActivity.is_own)
-
-    def _own_handles(self) -> Sequence[LockHandle]:
-        activities = cast("list[BlockActivity[T]]", list(self._activities))
-        return next((each.block.held for each in reversed(activities) if each.block and each.is_own()), ())
-
-    @property
-    def is_acquired(self) -> bool:
-        """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it."""
-        handles = self._own_handles()
-        return bool(handles) and not any(handle.lost for handle in handles)
-
-    @property
-    def fencing_token(self) -> int | None:
-        """The fencing token of the caller's ``with lock:`` or ``acquire``, and None outside them."""
-        return max((handle.fencing_token for handle in self._own_handles()), default=None)
+    def _select(self, activity: Activity[T] | None) -> Activity[T] | None:
+        return self._claims.select_exit(activity.claim if isinstance(activity, _Attempt) else None)
 
 
 class Lock(_Lockable[recipes.Lock, LockHandle]):

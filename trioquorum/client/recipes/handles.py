@@ -1,9 +1,9 @@
-"""``LockHandle``, and the record of which handles the running code works under."""
+"""``LockHandle``, and the handles that the running code works under."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextvars import ContextVar, copy_context
+from contextvars import copy_context
 from functools import partial, wraps
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
@@ -12,6 +12,7 @@ import anyio.to_thread
 from trioquorum.client.callbacks import reject_coroutine, require_sync
 from trioquorum.client.clock import RESUME_POLL_S, elapsed_s
 from trioquorum.client.lease import Hold
+from trioquorum.client.record import Scope, current_party, current_scopes, record_attempt
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.process.latch import Latch
@@ -42,6 +43,7 @@ class LockHandle:
 
     ``fencing_token`` is higher than that of every earlier holder. Pass it to the protected resource, and let the
     resource reject lower tokens. Only that protects against a holder that was paused and has not noticed its loss yet.
+    Under a ZooKeeper or older leader, a holder can also outlast its session if it misses a lowered session timeout.
     """
 
     path: str
@@ -113,7 +115,9 @@ class LockHandle:
         return result
 
     def _call(self, function: Callable[[], T]) -> T:
-        HandleScope(0).enter().add(self)
+        HandleScope().add(self).enter()
+        if (owner := get_hold(self).claim) is not None:
+            record_attempt(owner[0], current_party(), owner[1])
         if self._on_run is not None:
             self._on_run()
         return function()
@@ -136,41 +140,22 @@ class LockHandle:
         return LockHandle, (self.path, self.fencing_token)
 
 
-class HandleScope:
-    """The handles of one block or acquisition, in its context and in every copy of that, as in child tasks."""
+class HandleScope(Scope):
+    """A scope whose code works under ``handles``."""
 
-    __slots__ = ("__weakref__", "handles", "retired", "task")
+    handles: tuple[LockHandle, ...] = ()
 
-    def __init__(self, task: int) -> None:
-        self.task = task
-        """The id of the task that holds the handles."""
-        self.handles: list[LockHandle] = []
-        self.retired = False
-        """True if the scope has ended in a context that could not be reached to remove it."""
-
-    def enter(self) -> HandleScope:
-        """Add this scope to the current context."""
-        SCOPES.set((*(each for each in SCOPES.get() if not each.retired), self))
+    def add(self, handle: LockHandle) -> HandleScope:
+        """Add ``handle``, whose release then waits for the threads that this scope's code starts."""
+        self.handles += (handle,)
+        self.paths.add(handle.path)
+        get_hold(handle).scopes.add(self)
         return self
 
-    def add(self, handle: LockHandle) -> None:
-        """Let the code in this scope work under ``handle``."""
-        self.handles.append(handle)
-        get_hold(handle).scopes.add(self)
 
-    def leave(self) -> None:
-        """Remove this scope from the current context. Copies keep it, so their code still finds its lost handles."""
-        SCOPES.set(tuple(each for each in SCOPES.get() if each is not self))
-
-
-SCOPES: Final[ContextVar[tuple[HandleScope, ...]]] = ContextVar("SCOPES", default=())
-"""The scopes that enclose the running code, outermost first."""
-
-
-def held_handles(task: int | None = None) -> list[LockHandle]:
-    """Return the handles that the calling code works under, outermost first; with ``task``, only that task's own."""
-    scopes = (each for each in SCOPES.get() if not each.retired and task in (None, each.task))
-    return [handle for scope in scopes for handle in scope.handles]
+def held_handles() -> list[LockHandle]:
+    """Return the handles that the calling code works under, outermost first."""
+    return [handle for scope in current_scopes() if isinstance(scope, HandleScope) for handle in scope.handles]
 
 
 def current_lock() -> LockHandle:

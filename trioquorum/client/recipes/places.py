@@ -8,19 +8,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar
 from functools import partial
 from typing import Final
-
-import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.lease import Hold
-from trioquorum.client.recipes.handles import RELEASED, HandleScope, LockHandle, get_hold, held_handles
+from trioquorum.client.recipes.handles import RELEASED, HandleScope, LockHandle, get_hold
 from trioquorum.client.recipes.retry import clean_up, remove, retry_call
 from trioquorum.client.recipes.worker_threads import track_executor_calls, wait_until_unused
-from trioquorum.client.tasks import task_ended, task_group
+from trioquorum.client.record import current_party, own_paths
+from trioquorum.client.tasks import task_group
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import RequestFailed
 from trioquorum.wire.records import EventType, Stat
@@ -29,9 +27,6 @@ DELETED: Final = "its znode was deleted"
 
 SESSION_ID_CHARS: Final = 16
 """Length of the session id at the start of ``Client.unique_name``."""
-
-HELD_BY_CALLER: Final[ContextVar[tuple[str, set[str]] | None]] = ContextVar("HELD_BY_CALLER", default=None)
-"""In a task that acquires a lock for other code: whether that is a task or a thread, and the znodes that it holds."""
 
 Place = LockHandle
 """The class's name in the pickles of earlier releases."""
@@ -50,21 +45,21 @@ async def place_at(session: Client, path: str) -> LockHandle:
     async def watch() -> Stat | None:
         stat = await retry_call(partial(session.exists, path, on_event))
         if stat is None or stat.ephemeral_owner != session.session:
-            hold.lose(DELETED)
+            hold.mark_gone(DELETED)
         return stat
 
     async def rewatch() -> None:
         try:
             await watch()
         except RequestFailed as error:
-            hold.lose(f"its znode cannot be watched: {error}")
-        if hold.reason:
+            hold.mark_gone(f"its znode cannot be watched: {error}")
+        if hold.gone or hold.ended:
             session.forget(path, on_event)
 
     def on_event(event: WatchEvent) -> None:
         if event.type is EventType.NODE_DELETED:
-            hold.lose(DELETED)
-        elif event.type is not None and not hold.reason:
+            hold.mark_gone(DELETED)
+        elif event.type is not None and not hold.gone and not hold.ended:
             session.go_on(rewatch)
 
     place._watcher = on_event
@@ -74,6 +69,7 @@ async def place_at(session: Client, path: str) -> LockHandle:
             await retry_call(partial(session.shared_session.lease_keeper.confirm, session._core))
         place.check()
     except BaseException:
+        hold.ended = True
         session.forget(path, on_event)
         raise
     return place
@@ -91,11 +87,11 @@ async def held(
     shared, hold = session.shared_session, get_hold(place)
 
     async def release_when_unused() -> None:
-        await wait_until_unused(place)
+        await wait_until_unused(place, shared.lifecycle)
         shared.lease_keeper.remove_hold(hold)
         await (remove(session, place.path) if release is None else release())
 
-    hold.orphaned = task_ended()
+    hold.orphaned = current_party().has_ended
     shared.lease_keeper.add_hold(hold, session._core)
     try:
         async with while_held(place):
@@ -114,11 +110,11 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
     """Run the block under a held ``place``: cancel it and raise SESSIONEXPIRED as soon as the place is lost."""
     place.check()
     track_executor_calls()
-    hold, scope = get_hold(place), HandleScope(anyio.get_current_task().id)
+    hold, scope = get_hold(place), HandleScope()
     async with task_group() as tasks:
         cancel = tasks.cancel_scope.cancel
         hold.listeners.append(cancel)
-        scope.enter().add(place)
+        scope.add(place).enter()
         hold.users.add(scope)
         try:
             yield
@@ -135,8 +131,7 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
 
 def check_self_deadlock(client: Client, folder: str, names: Sequence[str], places: int = 1) -> None:
     """Raise RuntimeError if the caller would deadlock, because it already holds all ``places`` of ``folder``."""
-    task, session = anyio.get_current_task().id, client.unique_name()[:SESSION_ID_CHARS]
+    session = client.unique_name()[:SESSION_ID_CHARS]
     ours = {f"{folder}/{name}" for name in names if name.rpartition("/")[2].startswith(session)}
-    who, paths = HELD_BY_CALLER.get() or ("task", {handle.path for handle in held_handles(task)})
-    if len(ours & paths) >= places:
-        raise RuntimeError(f"this {who} holds {folder} already; acquiring it again would deadlock")
+    if len(ours & own_paths()) >= places:
+        raise RuntimeError(f"the caller holds {folder} already; acquiring it again would deadlock")

@@ -1,0 +1,170 @@
+"""Cases of the ownership rule that the generated programs of ``ownership_model.py`` do not reach."""
+
+import asyncio
+import gc
+import pickle
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import Context
+
+import anyio
+import pytest
+import trio
+
+from tests.client.cells import BACKENDS, run_on
+from tests.client.test_lease import simulated
+from tests.client.test_runtime import SOON_S, abandoned_job, until
+from tests.kit.processes import wait_until
+from trioquorum.client import SessionExpiredError, blocking, connect_tcp, lifecycle, recipes, record
+from trioquorum.runtime import workers
+
+realtime = pytest.mark.realtime
+
+
+@realtime
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_release_refuses_a_handle_of_another_object(backend, server, path):
+    async def main(api):
+        lock, other = api.r.Lock(api.client, path), api.r.Lock(api.client, path)
+        handle = await api.do(lock.acquire())
+        for target, wrong in ((other, handle), (lock, pickle.loads(pickle.dumps(handle)))):
+            with pytest.raises(ValueError, match="was not returned by"):
+                await api.do(target.release(wrong))
+        with pytest.raises(TypeError, match="the value that acquire"):
+            await api.do(lock.release(handle.path))
+        assert [await api.do(lock.release(handle=handle)) for _ in range(2)] == [True, False]
+
+    run_on(backend, server.hosts, main)
+
+
+@realtime
+def test_a_job_under_handle_run_releases_that_handle(client, path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "CLOSE_TIMEOUT_MS", 20)
+    semaphore = blocking.Semaphore(client, path, 2)
+    first, second = semaphore.acquire(), semaphore.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(first.run, lambda: (semaphore.is_acquired, semaphore.release())).result() == (True, True)
+    assert (first.lost, second.lost, semaphore.release()) == (True, False, True)
+
+
+@realtime
+def test_an_exit_stack_ends_a_pushed_acquisition(client, path):
+    with ExitStack() as stack:
+        handle = (lock := blocking.Lock(client, path)).acquire()
+        stack.push(lock)
+    assert handle.lost
+
+
+@realtime
+def test_a_submitted_attempt_that_never_started_counts_as_failed(client, path):
+    lock, busy = blocking.Lock(client, path), threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        handle = pool.submit(lambda: lock.acquire()).result()  # noqa: PLW0108
+        pool.submit(busy.wait, SOON_S)
+        assert pool.submit(lock.acquire).cancel()
+        busy.set()
+        assert not lock.release()
+    assert lock.release(handle)
+
+
+@realtime
+def test_a_callback_is_not_affected_by_a_lock_that_an_earlier_one_has_lost(client, path):
+    lock, results = blocking.Lock(client, f"{path}-lock"), queue.SimpleQueue()
+    client.exists(path, watch=lambda _: results.put(lock.acquire()))
+    client.create(path)
+    client.delete((handle := results.get(timeout=SOON_S)).path)
+    wait_until("the lock is lost", lambda: handle.lost)
+    client.exists(path, watch=lambda _: results.put(client.exists(path)))
+    client.delete(path)
+    assert results.get(timeout=SOON_S) is None
+    with pytest.raises(SessionExpiredError):
+        lock.release()
+
+
+@realtime
+def test_a_waiting_call_ends_when_the_znode_of_an_acquisition_is_gone(server, client, path):
+    blocking.Barrier(client, f"{path}-barrier").close()
+    handle = (lock := blocking.Lock(client, path)).acquire()
+    threading.Timer(0.05, Context().run, (client.delete, handle.path)).start()
+    with pytest.raises(SessionExpiredError):
+        blocking.Barrier(client, f"{path}-barrier").wait(SOON_S)
+    with pytest.raises(SessionExpiredError):
+        lock.release()
+
+
+def test_the_record_keeps_every_live_lock_and_no_superseded_attempt():
+    async def scene(ensemble, *_):
+        async with ensemble.client() as client:
+            shared = [recipes.Lock(client, f"/lock-{number}") for number in range(200)]
+            for lock in [*shared, *shared[:1] * 50]:
+                lock.acquire().close()  # A call that is cancelled before it starts
+            for _ in range(500):
+                recipes.Lock(client, "/temporary").acquire().close()
+                gc.collect(0)
+            attempts = record._RECORD.get().attempts
+            assert [len(record.recorded_attempts(lock._claims)) for lock in shared] == [1] * len(shared)
+            assert (len(attempts) <= 256, record.current_scopes()) == (True, [])
+
+    Context().run(simulated, scene)
+
+
+def test_closing_ends_the_session_within_its_timeout_although_the_holder_never_releases():
+    async def scene(ensemble, *_):
+        async def hold(task_status):
+            task_status.started(await recipes.Lock(client, "/lock").acquire())
+            await trio.sleep_forever()
+
+        async with ensemble.client() as other, trio.open_nursery() as nursery:
+            async with ensemble.client(session_timeout_ms=8_000) as client:
+                handle, began = await nursery.start(hold), trio.current_time()
+            assert (handle.lost, await other.exists(handle.path)) == (True, None)
+            assert 4 <= trio.current_time() - began < 8
+            nursery.cancel_scope.cancel()
+
+    simulated(scene)
+
+
+@realtime
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_closing_does_not_wait_for_a_job_that_began_after_a_bare_acquire(backend, server, client, path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "CLOSE_GRACE_FRACTION", 0.001)
+
+    async def main():
+        async with connect_tcp(server.hosts) as holder:
+            handle = await recipes.Lock(holder, path).acquire()
+            async with abandoned_job() as finish:
+                jobs = workers.find_jobs()
+        assert (client.exists(handle.path), bool(workers.still_running(jobs))) == (None, True)
+        finish()
+
+    anyio.run(main, backend=backend)
+
+
+@realtime
+@pytest.mark.parametrize("to_thread", [asyncio.to_thread, None], ids=["asyncio", "anyio"])
+@pytest.mark.parametrize("began", ["before", "after"])
+def test_an_unattributed_job_delays_a_release_only_if_it_began_later_and_not_for_ever(
+    began, to_thread, server, client, path, monkeypatch
+):
+    monkeypatch.setattr(lifecycle, "CLOSE_TIMEOUT_MS", 20)
+
+    async def main():
+        async def acquire():
+            return await lock.acquire()
+
+        async with connect_tcp(server.hosts, session_timeout_ms=40_000) as holder:
+            lock = recipes.Lock(holder, path)
+            handle = await asyncio.create_task(acquire()) if began == "after" else None
+            async with abandoned_job(to_thread) as finish:
+                handle = handle or await asyncio.create_task(acquire())
+                assert await lock.release()
+                if began == "after":
+                    assert client.exists(handle.path)
+                    holder.shared_session.lease.timeout_s = 0.1  # As if the session timeout had passed
+                with anyio.fail_after(SOON_S / 2):
+                    await until(lambda: not client.exists(handle.path))
+                finish()
+
+    asyncio.run(main())

@@ -1,0 +1,120 @@
+"""Applies the rule of ``client/ownership.py`` to one lock object, of the async or of the blocking client."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Generic, Protocol, TypeVar
+
+from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.ownership import Claim, Phase, find_replacement, to_exit, to_release
+from trioquorum.client.recipes.handles import LockHandle, get_hold
+from trioquorum.client.record import current_party, record_attempt, recorded_attempts
+
+
+class Tenure(Protocol):
+    """The work that keeps the znodes of a held claim."""
+
+    claim: Claim
+    handles: Sequence[LockHandle]
+
+    def abandon(self) -> None:
+        """Give up the znodes of a lost ``acquire`` without waiting. Its ``release`` still reports the loss."""
+
+
+W = TypeVar("W", bound=Tenure)
+
+
+class SharedLock(Generic[W]):
+    """The base of both clients' lock objects, which any number of tasks or threads may share."""
+
+    _claims: Claims[W]
+
+    @property
+    def is_acquired(self) -> bool:
+        """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it.
+
+        Unlike kazoo's, it is False in unrelated threads and tasks. A caller of ``acquire`` that reads False here has no
+        reason to call ``release``, so its lost lock is given up, and no longer makes calls fail.
+        """
+        if (own := self._claims.find_own()) is None:
+            return False
+        is_lost = any(handle.lost for handle in own.handles)
+        if is_lost and not own.claim.is_block and own.claim.holder.is_current():
+            own.abandon()
+        return not is_lost
+
+    @property
+    def fencing_token(self) -> int | None:
+        """The fencing token of the caller's ``with lock:`` or ``acquire``, and None outside them."""
+        own = self._claims.find_own()
+        return None if own is None else max((handle.fencing_token for handle in own.handles), default=None)
+
+
+class Claims(Generic[W]):
+    """The claims on one lock object. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._tenures: dict[Claim, tuple[int, W]] = {}
+
+    def _held(self) -> dict[Claim, W]:
+        """Return the held claims, oldest first, except those that a forked child has inherited."""
+        return {claim: tenure for claim, (pid, tenure) in self._tenures.copy().items() if pid == os.getpid()}
+
+    def begin(self, *, is_block: bool) -> Claim:
+        """Record a new attempt of the running code."""
+        claim = Claim(party := current_party(), is_block=is_block)
+        record_attempt(self, party, claim)
+        return claim
+
+    def hold(self, tenure: W) -> None:
+        """Record that the attempt has succeeded."""
+        for handle in tenure.handles:
+            get_hold(handle).claim = self, tenure.claim
+        self._tenures[tenure.claim], tenure.claim.phase = (os.getpid(), tenure), Phase.HELD
+
+    def end(self, claim: Claim) -> None:
+        """Record that the claim has ended, or that its attempt has failed. Idempotent."""
+        claim.phase = Phase.FAILED if claim.phase in (Phase.WAITING, Phase.FAILED) else Phase.ENDED
+        self._tenures.pop(claim, None)
+
+    def attempts(self) -> list[Claim]:
+        """Return the attempts of the party for which a plain ``release`` of the running code acts."""
+        return recorded_attempts(self, latest_party=True)
+
+    def select_release(self, handle: object, submitted: Sequence[Claim] = (), *, may_end_block: bool) -> W | None:
+        """Return the tenure that ``release(handle)`` ends. ``submitted`` are the ``attempts`` of the submitter."""
+        held = self._held()
+        if handle is not None:
+            claim = self._find_claim(handle)
+            return held.get(claim) if claim is not None and (may_end_block or not claim.is_block) else None
+        mine = (own := self.attempts()) or submitted
+        claim = to_release(mine, list(held), may_end_block=may_end_block and bool(own))
+        if mine and mine[-1].phase is Phase.FAILED:  # Only the first release after a failure belongs to it.
+            mine[-1].phase, mine[-1].is_open = Phase.ENDED, False
+        if claim is None and not all(each.is_block for each in held):
+            LOGGER.warning("release() was ignored: the caller does not hold this lock, and another thread or task does")
+        return None if claim is None else held.get(claim)
+
+    def _find_claim(self, handle: object) -> Claim | None:
+        first = next(iter(handle.values()), False) if isinstance(handle, Mapping) else handle
+        if first is False:  # The result of a failed ``acquire(blocking=False)``
+            return None
+        if not isinstance(first, LockHandle):
+            raise TypeError(f"release() takes the value that acquire() returned, not {handle!r}")
+        if first._hold is None or first._hold.claim is None or first._hold.claim[0] is not self:
+            raise ValueError(f"{handle!r} was not returned by acquire() or a with block of this lock object")
+        return first._hold.claim[1]
+
+    def select_exit(self, block: Claim | None = None) -> W | None:
+        """Return the tenure that the end of a block ends. ``block`` is its claim, if the caller knows it."""
+        held = self._held()
+        if (block := block or to_exit(recorded_attempts(self), list(held))) is None:
+            return self.select_release(None, may_end_block=False)  # ``acquire``, and then ``ExitStack.push``
+        block.is_open = False
+        return held.get(find_replacement(self.attempts(), block))
+
+    def find_own(self) -> W | None:
+        """Return the tenure of the newest held claim in the caller's record."""
+        held = self._held()
+        return next((held[each] for each in reversed(recorded_attempts(self)) if each in held), None)

@@ -1,0 +1,101 @@
+"""The record of a ``contextvars`` context: its attempts on lock objects, and the scopes that its code works under.
+
+A record is immutable, so a copy of a context keeps the record that it inherited, whatever the original does later.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Mapping, Sequence
+from contextvars import Context, ContextVar
+from typing import Final, NamedTuple
+
+from trioquorum.client.ownership import Claim, Phase
+from trioquorum.runtime.parties import Party
+
+
+class Scope:
+    """The code that works under one block, ``acquire`` or ``handle.run``: one context and its later copies."""
+
+    def __init__(self, claim: Claim | None = None) -> None:
+        self.claim = claim
+        self.party = current_party()
+        self.paths: set[str] = set()
+        """The znodes that cannot be released while ``party`` waits."""
+        self.retired = False
+        """Set to end the scope in all contexts, including those that cannot be reached to remove it."""
+
+    @property
+    def is_active(self) -> bool:
+        """False if the scope is retired, or its attempt has failed."""
+        return not self.retired and (self.claim is None or self.claim.phase is not Phase.FAILED)
+
+    def enter(self) -> None:
+        """Add this scope to the current record."""
+        _RECORD.set(_Record(self.party, (*current_scopes(), self), _read().attempts))
+
+    def leave(self) -> None:
+        """Remove this scope from the current record. Copies keep it, so their code still finds its lost handles."""
+        _RECORD.set(_read()._replace(scopes=tuple(each for each in current_scopes() if each is not self)))
+
+
+class _Record(NamedTuple):
+    writer: Party | None
+    scopes: tuple[Scope, ...]
+    attempts: Mapping[weakref.ref[object], Sequence[tuple[Party, Claim]]]
+
+
+_EMPTY: Final = _Record(None, (), {})
+_RECORD: Final = ContextVar("trioquorum.client.record", default=_EMPTY)
+
+
+def _read() -> _Record:
+    record = _RECORD.get()
+    return _EMPTY if record.writer is not None and record.writer.is_earlier_job() else record
+
+
+def current_party() -> Party:
+    """Return the party of the running code, which is new unless it has written to its record before."""
+    writer = _RECORD.get().writer
+    return writer if writer is not None and writer.is_current() else Party()
+
+
+def current_scopes() -> Sequence[Scope]:
+    """Return the scopes that enclose the running code, outermost first."""
+    return [each for each in _read().scopes if each.is_active] if _RECORD.get().scopes else ()
+
+
+def scopes_of(context: Context) -> Sequence[Scope]:
+    """Return the scopes in the record of another thread's context, including retired ones."""
+    return context.get(_RECORD, _EMPTY).scopes
+
+
+def own_paths() -> set[str]:
+    """Return the znodes that cannot be released while the caller waits, because it holds them itself."""
+    return {path for each in current_scopes() if each.party.is_current() for path in each.paths}
+
+
+def reset_record(paths: set[str] | None = None) -> None:
+    """Empty the current record. A task that acquires locks for other code passes the ``own_paths`` of that code."""
+    _RECORD.set(_EMPTY)
+    if paths:
+        scope = Scope()
+        scope.paths = paths
+        scope.enter()
+
+
+def record_attempt(lock: object, party: Party, claim: Claim) -> None:
+    """Record ``claim`` as the latest attempt on ``lock``, and discard the attempts that it supersedes."""
+    record, key = _read(), weakref.ref(lock)
+    kept = [each for each in record.attempts.get(key, ()) if each[1] is not claim and not each[1].is_finished]
+    attempts = {**record.attempts, key: (*kept, (party, claim))}
+    if key not in record.attempts and len(attempts).bit_count() == 1:  # At powers of two, to amortize the cost.
+        attempts = {each: entries for each, entries in attempts.items() if each() is not None}
+    _RECORD.set(_Record(party, record.scopes, attempts))
+
+
+def recorded_attempts(lock: object, *, latest_party: bool = False) -> list[Claim]:
+    """Return the recorded attempts on ``lock``, oldest first: all, or those of the party that made the latest one."""
+    entries = [each for each in _read().attempts.get(weakref.ref(lock), ()) if each[0].pid == os.getpid()]
+    return [claim for party, claim in entries if not latest_party or party is entries[-1][0]]
