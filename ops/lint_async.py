@@ -39,7 +39,7 @@ IGNORED: Final = {
     # Closing the client has its own timeout.
     "trioquorum/client/connector.py": {"ASYNC102"},
     # After a cancellation, the exception of a thread only reports that cancellation.
-    "trioquorum/client/blocks.py": {"ASYNC120"},
+    "trioquorum/client/blocking/blocks.py": {"ASYNC120"},
     # Recipes clean up in a shielded scope, bounded by the session timeout.
     "trioquorum/client/recipes/*": {"ASYNC102"},
     # Forwards every exception to a coroutine, cancellations included.

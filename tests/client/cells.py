@@ -20,7 +20,7 @@ from functools import partial
 import anyio
 
 from trioquorum.client import RequestFailed, blocking, connect_tcp, connector, recipes
-from trioquorum.client.threads import run_without_suspending
+from trioquorum.client.blocking.threads import run_without_suspending
 
 BACKENDS = ("trio", "asyncio", "threads")
 POLL_S = 0.05

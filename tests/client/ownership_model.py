@@ -471,7 +471,7 @@ class Program:
 
 def shorten_waits(patch):
     """Shorten the grace periods of ``close``, which every program goes through."""
-    for name in ("recipes.lockable.OWNER_POLL_S", "threads.CLOSE_POLL_S", "threads.CLOSE_GRACE_S"):
+    for name in ("recipes.lockable.OWNER_POLL_S", "blocking.threads.CLOSE_POLL_S", "blocking.threads.CLOSE_GRACE_S"):
         patch.setattr(f"trioquorum.client.{name}", 0.002)
-    for module in ("lifecycle", "threads"):
+    for module in ("lifecycle", "blocking.threads"):
         patch.setattr(f"trioquorum.client.{module}.CLOSE_GRACE_FRACTION", 0.0001)

@@ -21,11 +21,11 @@ import anyio
 import anyio.to_thread
 
 from trioquorum.client import Client, Connection, State, blocking
+from trioquorum.client.blocking.threads import SharedClient
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import NO_CHROOT
 from trioquorum.client.session import Session
 from trioquorum.client.tasks import loop_getter
-from trioquorum.client.threads import SharedClient
 from trioquorum.config import ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.embedding.addresses import format_member, parse_member, peer_specs, sort_members

@@ -8,7 +8,7 @@
             print(handle.fencing_token)
 
 Each client runs the async client in a separate thread, and has every call and recipe under the same name and with the
-same arguments. Any thread may use it. ``client/threads.py`` has the machinery.
+same arguments. Any thread may use it. ``client/blocking/threads.py`` has the machinery.
 
 Watchers and other callbacks run in a second thread, one after another. So they may block and make calls themselves,
 while the first thread keeps the session alive.

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 
 import anyio
 
+from trioquorum.client.blocking.blocks import Block, BlockActivity, Convert
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import Block, BlockActivity, Convert
+from trioquorum.client.blocking.interrupts import Activity, ActivityBlock, InterruptSafeContext
+from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.client import Client as AsyncClient
-from trioquorum.client.interrupts import Activity, ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.long_lived import LongLived
-from trioquorum.client.threads import ClientThread
 from trioquorum.errors import RequestFailed
 
 P = ParamSpec("P")

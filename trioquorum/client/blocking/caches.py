@@ -11,11 +11,11 @@ from typing import Any, Final, Generic, TypeVar, overload
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import _BackgroundActivity, _BackgroundRecipe, _Recipe, _wait_for
 from trioquorum.client.blocking.client import Client
+from trioquorum.client.blocking.interrupts import ActivityBlock, InterruptSafeContext
+from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.callbacks import require_sync
-from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.caches import OnChange
 from trioquorum.client.recipes.counters import Number
-from trioquorum.client.threads import ClientThread
 from trioquorum.errors import RequestFailed
 
 T = TypeVar("T")

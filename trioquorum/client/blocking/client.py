@@ -9,13 +9,13 @@ from functools import partial, update_wrapper
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
+from trioquorum.client.blocking.threads import SharedClient, run_without_suspending
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.connector import CONNECT_TIMEOUT_MS, SESSION_TIMEOUT_MS, connect_tcp
 from trioquorum.client.core import REQUEST_BYTES_MAX, Decode, State
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.session import Session
-from trioquorum.client.threads import SharedClient, run_without_suspending
 from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Result, Transaction as AsyncTransaction
 from trioquorum.client.watches import Watcher
 from trioquorum.errors import Code, RequestFailed
@@ -23,7 +23,7 @@ from trioquorum.wire.records import Op
 
 # isort: split
 # After ``threads``, which explains a failure to import Trio.
-from trioquorum.client.blocks import own_acquisitions
+from trioquorum.client.blocking.blocks import own_acquisitions
 
 P = ParamSpec("P")
 T = TypeVar("T")

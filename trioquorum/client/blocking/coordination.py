@@ -7,10 +7,10 @@ from functools import partial
 
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import _handle, _Recipe, _wait_for, _wrap_context_manager, _wrap_recipe_method
+from trioquorum.client.blocking.blocks import Block, in_thread
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import Block, in_thread
+from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.recipes.handles import LockHandle
-from trioquorum.client.threads import ClientThread
 
 
 def _entry(data: bytes, _: Block) -> bytes:

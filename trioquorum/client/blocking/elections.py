@@ -18,13 +18,13 @@ from trioquorum.client.blocking.base import (
     _wrap_context_manager,
     _wrap_recipe_method,
 )
+from trioquorum.client.blocking.blocks import BlockActivity, current_blocks, in_thread
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import BlockActivity, current_blocks, in_thread
+from trioquorum.client.blocking.interrupts import ActivityBlock, InterruptSafeContext
+from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.callbacks import require_sync
-from trioquorum.client.interrupts import ActivityBlock, InterruptSafeContext
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.waiters import Names
-from trioquorum.client.threads import ClientThread
 from trioquorum.errors import RequestFailed
 
 P = ParamSpec("P")

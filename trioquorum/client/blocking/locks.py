@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import _handle, _handles, _Recipe, _wrap_context_manager, _wrap_recipe_method
+from trioquorum.client.blocking.blocks import BlockActivity, Convert
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocks import BlockActivity, Convert
+from trioquorum.client.blocking.interrupts import Activity, ActivityBlock, InterruptSafeContext
+from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.client import Client as AsyncClient
-from trioquorum.client.interrupts import Activity, ActivityBlock, InterruptSafeContext
 from trioquorum.client.ownership import Claim, Phase
 from trioquorum.client.recipes.claims import Claims, SharedLock
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.waiters import Names
 from trioquorum.client.record import current_party, record_attempt
-from trioquorum.client.threads import ClientThread
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")

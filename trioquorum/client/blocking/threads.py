@@ -4,7 +4,7 @@
 thread, which then sleeps until the reply arrives (``_DirectSession``). Recipes run as tasks, and the caller waits for
 them. Watchers run in one ``_CallbackThread`` and state listeners in another, so that no watcher delays a listener.
 
-``client/blocks.py`` has the blocks that hold a lock, and ``client/interrupts.py`` their cleanup after an interrupt.
+``blocks.py`` has the blocks that hold a lock, and ``interrupts.py`` their cleanup after an interrupt.
 
 A forked child inherits these objects but not their threads, so ``SharedClient`` opens a new session there. It
 compares process ids, because uWSGI forks without running Python's at-fork hooks.
@@ -42,7 +42,7 @@ from trioquorum.wire.records import Op
 try:
     import trio
 
-    from trioquorum.client.blocks import Block, WorkExited, block_scopes, current_blocks
+    from trioquorum.client.blocking.blocks import Block, WorkExited, block_scopes, current_blocks
     from trioquorum.process.trio_thread import ThreadEnded, ThreadTask, TrioThread
 except Exception:  # Trio cannot even be imported once gevent has patched the standard library.
     refuse_green_threads("the blocking client")
