@@ -8,7 +8,7 @@
             print(handle.fencing_token)
 
 Each client runs the async client in a separate thread, and has every call and recipe under the same name and with the
-same arguments. Any thread may use it. ``client/blocking/threads.py`` has the machinery.
+same arguments. Any thread may use it. ``threads.py`` has the machinery.
 
 Watchers and other callbacks run in a second thread, one after another. So they may block and make calls themselves,
 while the first thread keeps the session alive.
@@ -22,10 +22,14 @@ In a forked child, the first call opens a new session, and caches follow the tre
 the parent's: in the child ``lost`` is true and ``is_leader`` is false.
 """
 
-from trioquorum.client.blocking.client import Client, Reads, Transaction
+from trioquorum.runtime import green_threads as _green_threads
 
-# isort: split
-# After ``client``, which explains a failure to import Trio.
+try:
+    from trioquorum.client.blocking.client import Client, Reads, Transaction
+except Exception:  # Trio cannot even be imported once gevent has patched the standard library.
+    _green_threads.refuse_green_threads("the blocking client")
+    raise
+
 from trioquorum.client.blocking.caches import CachedCounter, ChildrenCache, Counter, NodeCache, Tree, TreeCache
 from trioquorum.client.blocking.coordination import (
     Barrier,

@@ -9,6 +9,7 @@ from functools import partial, update_wrapper
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
+from trioquorum.client.blocking.blocks import own_acquisitions
 from trioquorum.client.blocking.threads import SharedClient, run_without_suspending
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client as AsyncClient
@@ -20,10 +21,6 @@ from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Resul
 from trioquorum.client.watches import Watcher
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Op
-
-# isort: split
-# After ``threads``, which explains a failure to import Trio.
-from trioquorum.client.blocking.blocks import own_acquisitions
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -1,4 +1,4 @@
-"""The machinery behind ``client/blocking/``, which lets threads use the async client.
+"""The machinery that lets threads use the async client.
 
 ``ClientThread`` runs the async client in a Trio thread. A plain call needs no task there: it is encoded in the calling
 thread, which then sleeps until the reply arrives (``_DirectSession``). Recipes run as tasks, and the caller waits for
@@ -24,6 +24,9 @@ from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+import trio
+
+from trioquorum.client.blocking.blocks import Block, WorkExited, block_scopes, current_blocks
 from trioquorum.client.callbacks import LOGGER, call_logged, require_sync
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.clock import elapsed_s
@@ -36,17 +39,9 @@ from trioquorum.client.session import Session
 from trioquorum.client.watches import Table, Watcher
 from trioquorum.errors import Code, RequestFailed, leaves
 from trioquorum.process.latch import Latch
+from trioquorum.process.trio_thread import ThreadEnded, ThreadTask, TrioThread
 from trioquorum.runtime.green_threads import refuse_green_threads, refuse_uwsgi_without_threads
 from trioquorum.wire.records import Op
-
-try:
-    import trio
-
-    from trioquorum.client.blocking.blocks import Block, WorkExited, block_scopes, current_blocks
-    from trioquorum.process.trio_thread import ThreadEnded, ThreadTask, TrioThread
-except Exception:  # Trio cannot even be imported once gevent has patched the standard library.
-    refuse_green_threads("the blocking client")
-    raise
 
 T = TypeVar("T")
 

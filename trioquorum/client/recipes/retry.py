@@ -1,9 +1,10 @@
-"""Building blocks of the recipes: requests that are retried until their outcome is known or the session has ended.
+"""Building blocks of the recipes: requests that are retried until their outcome is known, and the timeouts of retries.
 
 A request in flight on a lost connection may or may not have been executed. Reads and idempotent writes are simply sent
 again. A sequential znode is looked up by its unique name prefix, as in Curator's protected mode.
 """
 
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -13,10 +14,10 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.core import State
-from trioquorum.client.failures import Backoff, FailureKind, classify, retry_call as retry_call
+from trioquorum.client.failures import Backoff, FailureKind, classify, record_refusals, retry_call as retry_call
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.watches import WatchEvent
-from trioquorum.errors import Code, RequestFailed
+from trioquorum.errors import Code, QueryTimedOut, RequestFailed, TimedOut
 
 T = TypeVar("T")
 
@@ -163,3 +164,55 @@ async def remove_by_prefix(client: Client, folder: str, name: str) -> None:
         return  # The session has ended or permission is denied; ephemeral znodes go with the session.
     for each in found:
         await remove(client, f"{folder}/{each}")
+
+
+class AcquireTimeout:
+    """The ``timeout=`` of an acquisition. With 0 the caller waits for the servers, but not for other holders."""
+
+    def __init__(self, client: Client, timeout: float | None) -> None:
+        client.shared_session.require_own_loop()
+        client.shared_session.clock.require_running()
+        if timeout is not None and math.isnan(timeout):
+            raise ValueError("the timeout must be a number of seconds, not NaN")
+        self.unlimited = timeout is None
+        self.nonblocking = timeout is not None and timeout <= 0
+        self._client = client
+        self._deadline = anyio.current_time()
+        if timeout is None:
+            self._deadline = math.inf
+        else:
+            self._deadline += client.session_timeout_ms / 1000 if self.nonblocking else timeout
+
+    @contextmanager
+    def enforced(self, path: str) -> Iterator[None]:
+        """Cancel the block at the deadline, and raise ``TimedOut`` with the cause, if one is known."""
+        with record_refusals() as refusals, anyio.CancelScope(deadline=self._deadline) as self._scope:
+            yield
+        if self._scope.cancelled_caught:
+            causes = [f"no connection: {self._client.failure}"] if self._client.failure else []
+            causes += [f"last refusal: {each}" for each in refusals]
+            raise self._error(path, "".join(f"; {cause}" for cause in causes))
+
+    def allow(self, seconds: float) -> None:
+        """Let the running ``enforced`` block continue for ``seconds``, or until the deadline if that is later."""
+        self._scope.deadline = max(self._deadline, anyio.current_time() + seconds)
+
+    def _error(self, path: str, causes: str) -> TimedOut:
+        return TimedOut(f"{path} was not acquired before the timeout{causes}")
+
+
+class QueryTimeout(AcquireTimeout):
+    """The ``timeout=`` of a call that waits only for the servers. The default allows for one failover."""
+
+    def __init__(self, client: Client, timeout: float | None) -> None:
+        if timeout is None:
+            timeout = client.shared_session.request_timeout_s + client.session_timeout_ms / 1000
+        super().__init__(client, timeout)
+
+    def _error(self, path: str, causes: str) -> TimedOut:
+        return QueryTimedOut(path, f"the call did not complete before the timeout{causes}")
+
+
+def query_deadline(client: Client, path: str, timeout: float | None) -> AbstractContextManager[None]:
+    """Enforce a ``QueryTimeout`` on the block."""
+    return QueryTimeout(client, timeout).enforced(path)
