@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 import trio
+from typer.testing import CliRunner
 
 from tests.kit.processes import wait_until
-from trioquorum.config import PeerSpec, load_peers_toml
+from trioquorum.cli import app
+from trioquorum.config import PeerSpec, load_peers_toml, read_peers
 from trioquorum.errors import ConfigError
 from trioquorum.local import ensemble
 
@@ -93,6 +95,51 @@ async def test_ensemble_stops_peers_in_order_when_cancelled(tmp_path: Path) -> N
     assert said == []
     assert (tmp_path / "data" / "stopped").read_text().split() == ["3", "2", "1"]
     assert sorted(path.name for path in (tmp_path / "data").glob("*.log")) == ["peer1.log", "peer2.log", "peer3.log"]
+
+
+def start_ensemble(monkeypatch: pytest.MonkeyPatch, data: Path, *words: str):
+    """Run the command up to the start of its peers, and return its result and the peers."""
+    started = []
+
+    def stop(peers, *_):
+        started.extend(peers)
+        raise ConfigError("the peers would start now")
+
+    monkeypatch.setattr(ensemble, "PeerProcesses", stop)
+    return CliRunner().invoke(app, ["ensemble", "--data-dir", str(data), *words]), tuple(started)
+
+
+EDITS = {
+    "setting": lambda text: f"{text}\n[ensemble]\nextended_types_enabled = true\n",
+    "comment": lambda text: f"# mine\n{text}",
+    "port": lambda text: text.replace(":2882", ":2999"),
+    "own file": lambda text: text.partition("\n")[2].replace(":2882", ":2999"),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("options", ["", "--peers 2 --base-port 0", "--peers 5", "--base-port 3000"])
+def test_ensemble_keeps_and_obeys_edited_file(tmp_path, monkeypatch, edit, options) -> None:
+    start_ensemble(monkeypatch, tmp_path, "--peers", "2")
+    file = tmp_path / "peers.toml"
+    file.write_text(text := EDITS[edit](file.read_text()))
+    result, started = start_ensemble(monkeypatch, tmp_path, *options.split())
+    assert file.read_text() == text
+    if options in ("--peers 5", "--base-port 3000"):
+        assert (started, f"{options} contradicts" in result.stderr) == ((), True)
+    else:
+        assert started == read_peers(file)
+
+
+@pytest.mark.parametrize("written_by", ["this version", "an earlier version"])
+def test_ensemble_replaces_its_own_file(tmp_path, monkeypatch, written_by) -> None:
+    file = tmp_path / "peers.toml"
+    if written_by == "this version":
+        start_ensemble(monkeypatch, tmp_path, "--base-port", "0")
+    else:
+        file.write_text(ensemble.peers_toml(ensemble.assign_ports(3, 2181)))
+    _, started = start_ensemble(monkeypatch, tmp_path, "--peers", "5", "--base-port", "3000")
+    assert started == read_peers(file) == ensemble.assign_ports(5, 3000)
 
 
 @pytest.mark.usefixtures("peer_script")

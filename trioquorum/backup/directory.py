@@ -15,6 +15,7 @@ from trioquorum.offline.folders import Overlay, load_database, open_overlays
 from trioquorum.offline.logs import FileReport, plan_truncation, purge, unexpected_loss, verify_command
 from trioquorum.storage.advice import Diagnosis, Remedy, adapt_remedies, diagnose
 from trioquorum.storage.completeness import COMPLETE_FILE
+from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.layout import Layout, find_layout, has_files
 from trioquorum.storage.provenance import Origin
@@ -92,7 +93,7 @@ async def _load(layout: Layout, *, salvage: bool) -> LoadedDirectory:
     emitted: list[Event] = []
     disk, log_disk = await open_overlays(layout)
     if not sorted_by_zxid(await disk.list(), SNAPSHOT) and not sorted_by_zxid(await log_disk.list(), LOG):
-        raise StorageError(Diagnosis(f"{folder}: no snapshot or log found", Remedy.SPECIFY_DATA_DIR))
+        raise explain_missing_data(folder)
     load = partial(load_database, disk, log_disk, Events(emitted.append))
     db = await load()
     standing = db.standing()

@@ -16,7 +16,7 @@ import trio
 from trioquorum.backup import archive
 from trioquorum.backup.archive import Counts, compute_counts
 from trioquorum.backup.directory import LoadedDirectory, load_directory, require_log_dir, with_advice
-from trioquorum.backup.restoring import MY_ID, require_no_data
+from trioquorum.backup.restoring import require_no_data
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DatabaseLoaded, Event, SnapshotSkipped, TornTailCut
@@ -24,6 +24,7 @@ from trioquorum.offline import snapshots
 from trioquorum.offline.logs import FileReport, verify
 from trioquorum.portable import flush_file
 from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
+from trioquorum.storage.contents import MY_ID, explain_missing_data
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.layout import Layout, find_layout
 from trioquorum.storage.provenance import IMPORTED_CLUSTER_ID, ORIGIN_FILE, encode_origin
@@ -105,7 +106,7 @@ async def inspect(data_dir: Path, log_dir: Path | None = None, done: Done = lamb
     layout = find_layout(data_dir, log_dir)
     files = _files(layout)
     if not files:
-        raise StorageError(f"{layout.snapshots}: no snapshot or log found; specify the data directory")
+        raise explain_missing_data(layout.snapshots)
     require_log_dir(layout)
     logs = await verify([file for file in files if file.name.startswith(LOG)], done, layout.snapshots)
     report = Report(

@@ -35,12 +35,13 @@ from trioquorum.offline.snapshots import load
 from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.storage.advice import diagnose
+from trioquorum.storage.contents import Kind, inspect_directory
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE
 from trioquorum.storage.layout import Layout, find_layout, has_files
 from trioquorum.storage.provenance import ORIGIN_FILE, RESTORED_CLUSTER_IDS, encode_origin
 from trioquorum.storage.set_aside import RECOVERED_SUFFIX, finish_set_aside, follow_link, move_aside, move_logs_aside
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, parse_file_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid
@@ -49,8 +50,6 @@ from trioquorum.zab.losses import Loss
 from trioquorum.zab.reconfig import parse_config
 from trioquorum.zab.restores import EPOCHS_AHEAD, choose_epochs, clock_epoch
 from trioquorum.zab.standing import Standing, is_foreign, knowledge
-
-MY_ID: Final = "myid"
 
 BACKUP_AGE_S_MAX: Final = 1 << 28
 RESTORED_EPOCH_FILE: Final = "restored-epoch"
@@ -89,7 +88,7 @@ def restore(
     origin = partial(encode_origin, current, tree.last_zxid, cluster_id, rolled_back=True)
     unfilled = [each for each in data_dirs if not _has_origin(each, origin())]
     for folder in (*unfilled, *(each for each in log_dirs if each not in data_dirs)):
-        require_no_data(folder)
+        require_no_data(folder, data_dirs)
     if dry_run:
         return manifest
     # The old membership does not apply; the new ensemble writes its own.
@@ -154,8 +153,10 @@ def _has_origin(data_dir: Path, origin: bytes) -> bool:
     return False
 
 
-def require_no_data(data_dir: Path) -> None:
+def require_no_data(data_dir: Path, targets: Sequence[Path] = ()) -> None:
     """Check that a data or log directory holds no server's data. Other files, such as ``lost+found``, are fine.
+
+    Subdirectories count too, except for ``targets``, which the caller checks or has filled.
 
     Raises:
         StorageError: it does, or is not a directory.
@@ -165,12 +166,19 @@ def require_no_data(data_dir: Path) -> None:
     folder = data_dir / DATA_FOLDER
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise StorageError(
-            f"{data_dir}: is not empty, it contains {DATA_FOLDER}; stop its server and run "
+            f"{data_dir}: is not empty, it holds a server's data in {DATA_FOLDER}; stop its server and run "
             f"`mv {shell_quote(str(folder))} {shell_quote(f'{folder}.old')}`, or choose a different path"
         )
-    for file in data_dir.iterdir() if data_dir.is_dir() else ():
-        if any(parse_file_zxid(file.name, prefix) is not None for prefix in (LOG, SNAPSHOT)):
-            raise StorageError(f"{data_dir}: is not empty, it contains {file.name}; specify an unused data directory")
+    found = inspect_directory(data_dir, targets)
+    if found.kind in (Kind.SERVER, Kind.BACKUP) or found.is_backup_store:
+        raise StorageError(f"{found}, so it is not empty; specify an unused data directory")
+    if found.kind is Kind.SERVERS and not folder.exists():
+        raise StorageError(
+            f"{found}, which would stay as it is; specify each server's own directory, or create the directory "
+            f"{folder} if that is intended"
+        )
+    if has_files(data_dir, LOG) or has_files(data_dir, SNAPSHOT):
+        raise StorageError(f"{data_dir}: is not empty, it contains data files; specify an unused data directory")
 
 
 def fill(folder: Path, tree: DataTree, origin: bytes, *, accepted: int, current: int) -> None:
@@ -248,6 +256,10 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
         if not folder.is_dir():
             finish_set_aside(folder)
         if not folder.is_dir():
+            if (held := inspect_directory(data_dir, data_dirs)).kind is Kind.SERVERS:
+                raise StorageError(f"{held}; specify the directory of each surviving peer")
+            if held.is_backup_store:
+                raise StorageError(f"{held}; {held.advise_data_dir()}")
             if has_files(data_dir, SNAPSHOT) or has_files(data_dir, LOG):
                 raise StorageError(f"{data_dir} has data files; specify the directory that contains {DATA_FOLDER}")
             empty.append(data_dir)
@@ -257,7 +269,7 @@ async def plan_recovery(data_dirs: Sequence[Path], log_dir: Path | None = None) 
             layout.lock(stack)
             found.append(_find_data(data_dir, await _load_survivor(data_dir, layout)))
     if not found:
-        raise StorageError(f"{data_dirs[0]}: {DATA_FOLDER} not found; specify the data directory of a surviving peer")
+        raise StorageError(f"{inspect_directory(data_dirs[0])}; specify the data directory of a surviving peer")
     _require_one_ensemble(found)
     # An incomplete replica reports no epoch. Unlike in an election, the transactions that it still holds count.
     chosen = max(found, key=lambda each: knowledge(max(each.standing.epoch, zxid_epoch(each.zxid)), each.zxid))

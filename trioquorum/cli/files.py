@@ -11,7 +11,7 @@ import typer
 from trioquorum.cli.groups import Commands
 from trioquorum.cli.shared import DryRun, LogDir, counted, print_json, progress, reporting_errors, zxid
 from trioquorum.config.server import DATA_FOLDER
-from trioquorum.errors import ConfigError
+from trioquorum.errors import ConfigError, StorageError
 from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
@@ -206,9 +206,12 @@ def truncate_log(
 ) -> None:
     """Remove all transactions after a zxid, and the snapshots that contain them. A copy of the old data is kept."""
     from trioquorum.offline.logs import bytes_to_copy, plan_truncation, truncate
+    from trioquorum.storage.contents import Kind, inspect_directory
     from trioquorum.storage.layout import find_layout
 
     with reporting_errors():
+        if (found := inspect_directory(data_dir)).kind is Kind.BACKUP:
+            raise StorageError(f"{found}, which has no log; {found.advise_data_dir()}")
         layout = find_layout(data_dir, log_dir)
         if dry_run:
             plan = trio.run(plan_truncation, layout, to)

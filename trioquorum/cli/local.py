@@ -36,20 +36,29 @@ if TYPE_CHECKING:
 
 # -- ensemble ----------------------------------------------------------------------------------------------------------
 
+PEERS: Final = 3
+
 
 def ensemble(
-    peers: Annotated[int, typer.Option(help="Number of peers.")] = 3,
+    peers: Annotated[int, typer.Option(help="Number of peers.")] = PEERS,
     data_dir: Annotated[
         Path | None, typer.Option(help="Directory for data and logs [default: a temporary directory].")
     ] = None,
     base_port: Annotated[int, typer.Option(help="First client port; 0 picks free ports.")] = BASE_PORT,
     log_level: Annotated[LogLevel, typer.Option(help="The peers' minimum log level.")] = LogLevel.INFO,
 ) -> None:
-    """Run a local ensemble on loopback, one process per peer, until Ctrl-C."""
-    from trioquorum.local.ensemble import assign_ports, page_port
+    """Run a local ensemble on loopback, one process per peer, until Ctrl-C.
+
+    To change a setting, edit the peers.toml in --data-dir. An edited file is kept, and determines the peers and ports.
+    """
+    from trioquorum.local.ensemble import PEERS_FILE, assign_ports, page_port, read_edited_peers
 
     try:
         specs = assign_ports(peers, base_port)
+        if data_dir is not None and (edited := read_edited_peers(data_dir / PEERS_FILE)) is not None:
+            _require_agreement(data_dir / PEERS_FILE, edited, peers, base_port)
+            notice(f"using the edited {data_dir / PEERS_FILE}")
+            specs = edited
         with tempfile.TemporaryDirectory(prefix="trioquorum-") as scratch:
             code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
         if code == Exit.PORT:
@@ -57,6 +66,21 @@ def ensemble(
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
         fail(error)
     raise typer.Exit(code)
+
+
+def _require_agreement(file: Path, specs: Sequence[PeerSpec], peers: int, base_port: int) -> None:
+    """Check that the options either have their defaults, or agree with ``specs``, the peers in ``file``.
+
+    Raises:
+        ConfigError: an option would be ignored.
+    """
+    ports = [spec.client.port for spec in specs if spec.client is not None]
+    for option, value, allowed in (
+        ("--peers", peers, (PEERS, len(specs))),
+        ("--base-port", base_port, (BASE_PORT, 0, *ports[:1])),
+    ):
+        if value not in allowed:
+            raise ConfigError(f"{option} {value} contradicts the edited {file}; change the file, or remove it")
 
 
 async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level: str, page_port: int) -> int:

@@ -36,6 +36,7 @@ from trioquorum.offline.witnesses import find_session, find_witnesses
 from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable
+from trioquorum.storage.contents import Kind, inspect_directory
 from trioquorum.wire.records import Stat
 
 POLL_S: Final = 0.5
@@ -231,7 +232,12 @@ class PastSource:
             await trio.sleep(POLL_S)
             clients.refresh()
 
-        await answer(files, query, wall_clock_ms(), with_client, more if follow else None)
+        try:
+            await answer(files, query, wall_clock_ms(), with_client, more if follow else None)
+        except ConfigError as error:
+            if (found := inspect_directory(folder)).kind is not Kind.BACKUP:
+                raise
+            raise ConfigError(f"{error}: {found}, which has no log; `trioquorum snapshot dump` reads it") from None
 
 
 class NoSource(Exception):

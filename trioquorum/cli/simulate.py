@@ -3,9 +3,12 @@
 The simulator and the server are imported lazily, so that --help starts quickly.
 """
 
+import os
+import re
 import secrets
 import subprocess
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
@@ -86,6 +89,7 @@ def simulate(
     first = secrets.randbelow(FRESH_SEEDS) if seed is None else seed
     try:
         _check_mode_options(ctx, live=live)
+        _require_replaceable(save, record)
         check_trio()
         if live:
             _live(first, peers or LIVE_PEERS, load, base_port)
@@ -133,6 +137,25 @@ def _check_mode_options(ctx: typer.Context, *, live: bool) -> None:
             )
         if not live and option.name in LIVE_ONLY_OPTIONS:
             raise ConfigError(f"{option.opts[0]} requires --live; add --live, or remove the option")
+
+
+def _require_replaceable(save: Path | None, record: Path | None) -> None:
+    """Check that ``--save`` would replace only a plan, and ``--record`` only a recording.
+
+    Raises:
+        ConfigError: a file has other contents.
+    """
+    from trioquorum.errors import ConfigError
+
+    for file, kind in ((save, "plan"), (record, "recording")):
+        if file is None or not os.path.isfile(file):  # noqa: PTH113  (unlike Path, it never raises)
+            continue
+        with suppress(OSError), file.open("rb") as opened:
+            if (start := opened.read(64)) and not _FILE_STARTS[kind].match(start):
+                raise ConfigError(f"{file} exists and is not a simulation {kind}; choose a different name")
+
+
+_FILE_STARTS: Final = {"plan": re.compile(rb'\s*\{\s*"seed"'), "recording": re.compile(rb".\xa9recording", re.DOTALL)}
 
 
 def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:

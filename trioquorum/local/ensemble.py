@@ -1,16 +1,17 @@
 """``trioquorum ensemble``: an ensemble on loopback, with one process per peer, for experiments.
 
-``assign_ports`` chooses the ports. ``run`` starts the peers (``local/peer_process.py``), serves the control page, and
-finally stops the peers. ``PeerProcesses`` executes the page's commands with signals, and partitions by writing a line
-to each peer's standard input.
+``assign_ports`` chooses the ports, unless the user has edited the ``peers.toml`` in the data directory. ``run`` starts
+the peers (``local/peer_process.py``), serves the control page, and finally stops the peers. ``PeerProcesses`` executes
+the page's commands with signals, and partitions by writing a line to each peer's standard input.
 """
 
 import errno
 import secrets
 import socket
 import subprocess
+import zlib
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,11 +21,13 @@ import trio
 from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.event_file import PAST_FILE
 from trioquorum.admin.settings import AdminSettings, parse_origin
-from trioquorum.config import PeerSpec
-from trioquorum.errors import ConfigError
+from trioquorum.config import PeerSpec, read_peers, read_text
+from trioquorum.config.server import DATA_FOLDER
+from trioquorum.errors import ConfigError, StorageError
 from trioquorum.monitor.status import ensemble_status, peer_targets
 from trioquorum.portable import own_process_group, request_shutdown, set_paused
 from trioquorum.process.lifecycle import start_python, wait_or_kill
+from trioquorum.storage.contents import Kind, inspect_directory
 from trioquorum.transport import LOOPBACK, Address
 
 # The peer processes, and the faults that the control page injects.
@@ -224,6 +227,7 @@ ELECTION_PORT_OFFSET: Final = 1700
 ADMIN_PORT_OFFSET: Final = 5900
 """Offset of the peers' admin ports; the control page uses the port just below them."""
 
+PEERS_FILE: Final = "peers.toml"
 PORTS_PER_PEER: Final = 4
 PEERS_MAX: Final = 254
 START_TIMEOUT_S: Final = 30.0
@@ -270,6 +274,52 @@ def peers_toml(peers: Sequence[PeerSpec]) -> str:
     )
 
 
+def read_edited_peers(file: Path) -> tuple[PeerSpec, ...] | None:
+    """Return the peers of a ``peers.toml`` that the user wrote or edited; None if it is missing or may be replaced.
+
+    Raises:
+        ConfigError: the file is unreadable or invalid.
+    """
+    if not file.exists() or not (text := read_text(file).replace("\r\n", "\n")):
+        return None
+    if text == _with_checksum(text.partition("\n")[2]):
+        return None
+    peers = read_peers(file)
+    with suppress(ConfigError):  # Earlier versions wrote no checksum.
+        if peers and peers[0].client and text == peers_toml(assign_ports(len(peers), peers[0].client.port)):
+            return None
+    return peers
+
+
+def _with_checksum(text: str) -> str:
+    checksum = zlib.crc32(text.encode())
+    return f"# `trioquorum ensemble` replaces this file unless you edit it (checksum {checksum:08x}).\n{text}"
+
+
+def _prepare_directory(peers: Sequence[PeerSpec], data_dir: Path, say: Callable[[str], None]) -> Path:
+    """Create the ensemble's directory and its ``peers.toml``, unless the user has edited that. Return the file.
+
+    Raises:
+        StorageError: the peers would start empty, although the directory is a server's or a backup.
+    """
+    own = [data_dir / f"peer{spec.id}" for spec in peers]
+    found = inspect_directory(data_dir, own)
+    is_new = not any((each / DATA_FOLDER).exists() for each in own)
+    if is_new and (found.kind is Kind.SERVER or found.is_backup_store):
+        names = ", ".join(each.name for each in own)
+        advice = f"choose another --data-dir, and restore the backup to its subdirectories {names}"
+        if found.kind is Kind.SERVER:
+            advice = f"run `trioquorum serve` on it, or restore a backup of it to the subdirectories {names}"
+        raise StorageError(f"{found}, but each peer of an ensemble has its own subdirectory; {advice}")
+    if found.kind in (Kind.SERVER, Kind.SERVERS):
+        say(f"warning: {found}, which this ensemble does not use")
+    data_dir.mkdir(parents=True, exist_ok=True)
+    file = data_dir / PEERS_FILE
+    if read_edited_peers(file) is None:
+        file.write_text(_with_checksum(peers_toml(peers)), encoding="utf-8")
+    return file
+
+
 async def run(
     peers: Sequence[PeerSpec],
     data_dir: Path,
@@ -285,11 +335,10 @@ async def run(
     killed. Returns the first non-zero exit code, or 0. On cancellation the peers are stopped sequentially.
 
     Raises:
+        StorageError: ``data_dir`` holds a single server's data, or backups.
         OSError: the page's port cannot be bound; ``filename`` holds its URL.
     """
-    await trio.Path(data_dir).mkdir(parents=True, exist_ok=True)
-    file = data_dir / "peers.toml"
-    await trio.Path(file).write_text(peers_toml(peers), encoding="utf-8")
+    file = await trio.to_thread.run_sync(_prepare_directory, peers, data_dir, say)
     processes = PeerProcesses(peers, file, data_dir, log_level, say)
     known = frozenset(parse_origin(spec.admin) for spec in peers if spec.admin is not None)
     controls = Controls(AdminSettings(host=LOOPBACK, port=page_port, origins=known), processes)

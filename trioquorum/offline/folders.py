@@ -14,6 +14,7 @@ import trio
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.events import Events
 from trioquorum.limits import Limits
+from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import LOCK_FILE, QUARANTINE, AppendFile, AtomicFile, Disk
 from trioquorum.storage.layout import Layout, find_layout, has_files, resolve_data_dir
@@ -215,8 +216,7 @@ def expand_paths(paths: list[Path], prefix: str, log_dir: Path | None = None) ->
         ]
         inside = [(zxid, file) for zxid, file in named if zxid is not None]
         if not inside:
-            kind = {LOG: "log", SNAPSHOT: "snapshot"}[prefix]
-            raise StorageError(f"{folder}: no {kind} found; specify the file or the data directory")
+            raise explain_missing_data(folder, {LOG: "log", SNAPSHOT: "snapshot"}[prefix])
         found += [file for _, file in sorted(inside)]
     if prefix == LOG and len({file.parent for file in found}) == 1:
         found.sort(key=lambda file: parse_file_zxid(file.name, LOG, quarantined=True) or 0)

@@ -8,8 +8,9 @@ from typing import Final, Self
 import msgspec
 import trio
 
-from trioquorum.errors import CorruptLog, StorageError
+from trioquorum.errors import CorruptLog
 from trioquorum.offline.folders import Folder
+from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, skip_records
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
@@ -33,7 +34,7 @@ class Files:
         layout = find_layout(data_dir, log_dir)
         self.snapshot_dir, self.log_dir = layout.snapshots, layout.logs
         if not self.snapshots() and not self.logs():
-            raise StorageError(f"{self.snapshot_dir}: no snapshot or log found; specify the data directory")
+            raise explain_missing_data(self.snapshot_dir)
 
     def snapshots(self) -> list[tuple[int, Path]]:
         """Return the zxid and path of every snapshot, oldest first."""

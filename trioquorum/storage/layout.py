@@ -28,14 +28,13 @@ from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.portable import flush_file, shell_quote
 from trioquorum.storage.completeness import COMPLETE_FILE
+from trioquorum.storage.contents import BACKUP_MANIFEST, explain_missing_data, require_no_data_nearby
 from trioquorum.storage.disk import RealDisk, sync_directory
 from trioquorum.storage.provenance import ORIGIN_FILE
 from trioquorum.storage.set_aside import finish_set_aside
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 
 LAYOUT_FILE: Final = "layout"
-BACKUP_MANIFEST: Final = "backup.json"
-"""Marks the directory of a backup, whose snapshot needs no log."""
 
 
 class Layout(msgspec.Struct, frozen=True):
@@ -70,9 +69,11 @@ def open_layout(
     """Create, lock and record a server's configured directories. Return the snapshot disk and the log disk.
 
     Raises:
-        StorageError: a directory cannot be used, or the logs are still in a directory that is no longer configured.
+        StorageError: a directory cannot be used, it is new and next to other data, or the logs are still in a
+            directory that is no longer configured.
     """
     finish_set_aside(data_dir / DATA_FOLDER)
+    require_no_data_nearby(data_dir, log_dir)
     layout = _layout_of(data_dir / DATA_FOLDER, log_dir / DATA_FOLDER)
     record = _read_record(layout.snapshots)
     former = None if record is None else _recorded_log_dir(layout.snapshots, record)
@@ -155,7 +156,7 @@ def _find_log_dir(snapshots: Path, record: "_Record | None") -> Path:
     if recorded is not None:
         return recorded
     if not has_files(snapshots, SNAPSHOT):
-        raise StorageError(f"{snapshots}: no snapshot or log found; specify the data directory")
+        raise explain_missing_data(snapshots)
     if record is None or record.holds != "snapshots":
         has_marker = any((snapshots / name).exists() for name in (COMPLETE_FILE, BACKUP_MANIFEST))
         if record is not None or has_marker or _is_freshly_restored(snapshots):
