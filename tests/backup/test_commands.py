@@ -186,6 +186,7 @@ def test_backup_fails_when_no_member_is_reachable(tmp_path: Path) -> None:
         '[[peer]]\nid = 1\nquorum = "tcp://127.0.0.1:1"\nelection = "tcp://127.0.0.1:2"\n'
     )
     code, _, err = run("backup", tmp_path / "backup", "--peers", tmp_path / "peers.toml", "--patience", 0)
+    assert (err.count("tcp://127.0.0.1:1"), "needs the leader's quorum port" in err) == (1, True), err
     assert code == 1
     assert "tcp://127.0.0.1:1" in err
     assert not (tmp_path / "backup").exists()
@@ -357,3 +358,10 @@ def test_backup_keeps_foreign_files_in_its_temporary_directory(tmp_path):
     notes.rename(notes.with_name("snapshot.0"))
     write()
     assert [path.name for path in tmp_path.iterdir()] == ["b"]
+
+
+@pytest.mark.realtime
+def test_backup_of_a_running_standalone_server_points_to_its_directory(tmp_path: Path) -> None:
+    with Server(tmp_path / "data", "127.0.0.1:0") as server:
+        code, _, err = run("backup", tmp_path / "backup", "--hosts", server.hosts)
+    assert (code, "a standalone server is backed up from its files" in err) == (2, True)

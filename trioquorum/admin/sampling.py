@@ -51,6 +51,7 @@ class Sampler:
         self._state = state
         self._subscribe = subscribe
         self._zxid = 0
+        self._was_loaded = True
         self._flushes = Summary()
         self._timer = CommitTimer(trio.current_time)
         self._unsubscribe: Callable[[], None] | None = None
@@ -58,6 +59,7 @@ class Sampler:
     async def run(self) -> None:
         """Sample until cancelled."""
         self._zxid, self._flushes = self._state.zxid, self._flush_summary()
+        self._was_loaded = self._state.database is not None
         busy = idle = False
         try:
             while True:
@@ -108,8 +110,9 @@ class Sampler:
 
     def _sample(self, period_s: float, lag_s: float) -> Sample:
         state = self._state
-        zxid, before = state.zxid, self._zxid
-        self._zxid = zxid
+        # The transactions that were loaded from disk were not committed in this period.
+        zxid, before = state.zxid, self._zxid if self._was_loaded else state.zxid
+        self._zxid, self._was_loaded = zxid, state.database is not None
         p50, p99 = self._timer.pop_percentiles()
         fsyncs, fsync_ms, fsync_ms_last = self._fsyncs()
         database = state.database

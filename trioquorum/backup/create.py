@@ -100,8 +100,11 @@ async def copy_tree(
             except (LinkClosed, PeerProtocolError) as error:
                 reasons[address] = str(error)
         if trio.current_time() >= give_up_at:
-            failures = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
-            raise ConnectFailed(f"cannot fetch a snapshot from a leader ({failures or 'no addresses to try'})")
+            failures = "; ".join(f"{at}: {reason.removeprefix(f'{at}: ')}" for at, reason in reasons.items())
+            raise ConnectFailed(
+                f"cannot fetch a snapshot from a leader ({failures or 'no addresses to try'}); a backup needs the "
+                "leader's quorum port, so run it where that is reachable, such as in a server's container"
+            )
         await trio.sleep(RETRY_S)
 
 
@@ -273,6 +276,8 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
     if server is not None and server.peers:
         configs.append(server.quorum_config())
     if not configs:
+        if any(peer.role == "standalone" for peer in (await ensemble_status(asked)).peers):
+            raise ConfigError("a standalone server is backed up from its files; specify its directory with --data-dir")
         raise ConfigError(
             "no ensemble member responds to `conf`; specify the ensemble with --peers, or a standalone server's "
             "directory with --data-dir"

@@ -8,7 +8,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.connection import INHERIT_OPTIONS, ConnectionOptions, EnsembleOption
+from trioquorum.cli.connection import ENSEMBLE_VARIABLE, HOSTS_VARIABLE, INHERIT_OPTIONS, ConnectionOptions
 from trioquorum.cli.shared import (
     DryRun,
     JsonOption,
@@ -33,7 +33,16 @@ LEADER_TIMEOUT_S: Final = 30.0
 
 def backup(
     folder: Annotated[Path, typer.Argument(help="The directory to create. If it exists, it must be empty.")],
-    ensemble: EnsembleOption = None,
+    ensemble: Annotated[
+        str | None,
+        typer.Option(
+            "--ensemble",
+            "-E",
+            metavar="HOSTS|FILE",
+            help="A connect string (host:port,host:port), a peers.toml or a zoo.cfg; also spelled --hosts, --peers or "
+            f"--config [default: ${ENSEMBLE_VARIABLE} or ${HOSTS_VARIABLE}; required without --data-dir].",
+        ),
+    ] = None,
     peers: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     config: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     hosts: Annotated[str | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,

@@ -38,7 +38,7 @@ export class NodeView {
   #name = el("h2", { class: "mono path" });
   #notice = el("p", { class: "problem", role: "alert", hidden: true });
   #editor = new ValueEditor(() => this.#changed());
-  #save = button("Save", () => this.#keep(), { class: "main" });
+  #save = button("Save value", () => this.#keep(), { class: "main" });
 
   /**
    * `tell`: {toast(text), changed(path): its children may have changed, gone(path)}; `digest`: how passwords are hashed;
@@ -224,7 +224,7 @@ export class NodeView {
 
   #changed() {
     this.#save.disabled = this.#editor.bytes === null;
-    this.#save.textContent = this.#editor.dirty ? "Save •" : "Save";
+    this.#save.textContent = this.#editor.dirty ? "Save value •" : "Save value";
   }
 
   #reloadValue() {
