@@ -9,11 +9,13 @@ import trio
 
 from tests.admin.scene import config
 from tests.monitor.test_status import Answers, answer, serving
+from tests.storage.kit import load
 from trioquorum.admin.event_broadcaster import Hub
-from trioquorum.admin.sampling import MemberProbe
+from trioquorum.admin.sampling import MemberProbe, Sampler
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState
 from trioquorum.events import Event, MemberSeen
+from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address
 
 pytestmark = pytest.mark.realtime
@@ -60,3 +62,19 @@ async def test_shared_client_address_is_not_polled_on_loopback(tmp_path: Path, h
 async def test_malformed_srvr_response_is_tolerated(tmp_path: Path, zxid: str) -> None:
     seen = await looked(tmp_path, {"srvr": f"Zxid: {zxid}\nMode: follower\n"})
     assert seen == [MemberSeen(member=2, runs="", role="follower", leader=-1, zxid=-1)]
+
+
+async def test_loaded_transactions_are_not_counted_as_commits(tmp_path: Path, autojump_clock, monkeypatch) -> None:
+    hub, samples = Hub(AdminLimits(), lambda: 0), []
+    monkeypatch.setattr(Hub, "add_sample", lambda _, sample: samples.append(sample))
+    state = PeerState(config(tmp_path), trio.current_time, lambda: 0)
+    database = await load(MemoryDisk())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Sampler(hub, state, lambda _: lambda: None).run)
+        await trio.sleep(10)
+        state.database, database.tree.last_zxid = database, 700
+        await trio.sleep(10)
+        database.tree.last_zxid = 703
+        await trio.sleep(10)
+        nursery.cancel_scope.cancel()
+    assert sum(sample.txns for sample in samples) == 3

@@ -113,7 +113,7 @@ def explain_missing_data(folder: Path, wanted: str = "snapshot or log") -> Stora
     found = inspect_directory(folder)
     if found.kind in (Kind.NOTHING, Kind.SERVER):
         return StorageError(f"{folder}: no {wanted} found; specify the data directory")
-    return StorageError(f"{found}, but no {wanted} of its own; {found.advise_data_dir()}")
+    return StorageError(f"no {wanted} found: {found}; {found.advise_data_dir()}")
 
 
 def require_no_data_nearby(data_dir: Path, log_dir: Path) -> None:
