@@ -27,6 +27,7 @@ import msgspec
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.portable import shell_quote
+from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 
 BACKUP_MANIFEST: Final = "backup.json"
@@ -112,7 +113,7 @@ def explain_missing_data(folder: Path, wanted: str = "snapshot or log") -> Stora
     """Return the error for a ``folder`` that lacks the ``wanted`` files. It names what the folder holds instead."""
     found = inspect_directory(folder)
     if found.kind in (Kind.NOTHING, Kind.SERVER):
-        return StorageError(f"{folder}: no {wanted} found; specify the data directory")
+        return StorageError(Diagnosis(f"{folder}: no {wanted} found", Remedy.SPECIFY_DATA_DIR))
     return StorageError(f"no {wanted} found: {found}; {found.advise_data_dir()}")
 
 
