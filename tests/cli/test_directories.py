@@ -50,6 +50,7 @@ def build(originals, tmp_path, monkeypatch):
     monkeypatch.setattr(peer_run, "_report_limitations", stop)
     monkeypatch.setattr(ensemble, "PeerProcesses", stop)
     monkeypatch.setattr("trioquorum.process.log.configure", lambda *_, **__: None)
+    monkeypatch.setattr("trioquorum.process.log.log_line", lambda *_, **__: None)
     monkeypatch.setattr("trioquorum.cli.serve.tune_gc", lambda: None)
 
     def build(layout):
