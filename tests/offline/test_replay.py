@@ -143,3 +143,10 @@ def test_a_moment_before_the_oldest_snapshot_is_refused_with_the_earliest_known_
         tree_at(tmp_path, Subtree("/"), 0)
     named = int(str(refused.value).partition("(")[2].partition(")")[0], 16)
     assert shown(tree_at(tmp_path, Subtree("/"), named)[0], "/") == shown(history.trees[named], "/")
+
+
+def test_replay_with_reader_ends_after_a_change_outside_the_subtree(tmp_path: Path) -> None:
+    (tmp_path / "log.1").write_bytes(HEADER + encode_records([create(1, "/a"), set_data(2, "/a", b"new", 1)]))
+    replay = Replay(Files(tmp_path), Subtree("/zookeeper/quota"), reader=[])
+    trio.run(partial(replay.begin_at, 2))
+    assert replay.zxid == 2

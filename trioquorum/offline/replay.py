@@ -547,7 +547,7 @@ class Replay:
             acl = None if node is None else self._acl(tree, path, node, self.zxid)
             if acl is None or not allowed(acl, Perm.READ, self._reader):
                 return False
-            if path == self.part.top:
+            if path in (self.part.top, ROOT):  # A replay of quotas also applies changes outside the subtree.
                 return True
             path = parent_of(path)
 
