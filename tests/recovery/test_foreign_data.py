@@ -29,7 +29,7 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.testing.seeded import run
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.zab.gaps import GAPS_MAX, Gap, covers, fork_zxid, with_gap
+from trioquorum.zab.gaps import GAPS_MAX, Gap, fork_zxid, with_gap
 
 
 async def serve(files, path, *, alone, count=1, pause_s=100):
@@ -154,7 +154,7 @@ def test_histories_from_one_restore_share_no_zxids_and_are_not_recovered_togethe
     twins = [served(files, path, alone=alone, pause_s=pause_s) for path, pause_s in (("/p", 100), ("/q", 200))]
     one, other = (trio.run(load, MemoryDisk(each)) for each in twins)
     assert one.last_zxid >> 32 != other.last_zxid >> 32
-    assert (one.origin.born, one.origin.branch) != (other.origin.born, other.origin.branch)
+    assert one.origin.gaps[-1].term != other.origin.gaps[-1].term
     with directory_with(twins[0]) as a, directory_with(twins[1]) as b, pytest.raises(StorageError, match="different"):
         trio.run(restoring.plan_recovery, [a, b])
 
@@ -170,7 +170,7 @@ def test_ensembles_from_one_backup_do_not_mix_even_if_their_epochs_coincide(monk
         await ensemble.wait_serving(2, 3)
 
     play([other, one, one], scenario)
-    with directory_with(one) as a, directory_with(other) as b, pytest.raises(StorageError, match="cluster id"):
+    with directory_with(one) as a, directory_with(other) as b, pytest.raises(StorageError, match="in epoch"):
         trio.run(restoring.plan_recovery, [a, b])
 
 
@@ -180,8 +180,6 @@ def test_gap_of_a_restore_outlasts_later_elections():
         gaps = with_gap(gaps, Gap(epoch << 32 | 1, (epoch + 1) << 32))
     assert len(gaps) == GAPS_MAX
     assert fork_zxid(gaps, 50 << 32 | 1) == 5
-    assert not covers(gaps, 101 << 32 | 2)
-    assert covers(gaps, gaps[1].after)
 
 
 # Symbolic links

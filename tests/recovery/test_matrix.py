@@ -26,11 +26,8 @@ STATES = (
 WITHOUT_ORIGIN = "ZooKeeper's directory"
 MORE_STATES = ("torn snapshot", "older files copied in", WITHOUT_ORIGIN)
 
-KNOWN_BUGS = (
-    *((state, "another ensemble") for state in (WITHOUT_ORIGIN, "current", "behind", "restored", "imported")),
-    ("restored", "restored"),
-)
-"""The pairs of disks that fail beside a directory without a cluster id (ops/docs/known-issues.md)."""
+UNRECORDED_COMMITS = (WITHOUT_ORIGIN, "restored", "restored")
+"""ZooKeeper's directory does not record what is committed, so it may follow a restored majority (guarantees.md)."""
 
 UNKNOWABLE = ({"empty"}, {"restored"}, {"another ensemble"}, {"standalone"}, {"standalone", "empty"}, {"behind"})
 """Quorums that cannot know of newer data on a server that is down, as ops/docs/guarantees.md lists them."""
@@ -260,18 +257,39 @@ def test_further_states_with_the_others(first, impatient):
     for combination in combinations_beginning_with(first, others):
         if combination == ("ZooKeeper's directory", "behind", "behind"):
             continue  # It records no commits, so it follows and quarantines: the limit that test_rollbacks.py covers.
-        if first == WITHOUT_ORIGIN and combination[1:] in KNOWN_BUGS:
-            continue  # The next test runs these.
+        if combination == UNRECORDED_COMMITS:
+            continue  # The next test runs it.
         for case in cases_of(combination):
             play(*case)
 
 
 @pytest.mark.long
-@pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
-@pytest.mark.parametrize("others", KNOWN_BUGS, ids=str)
-def test_data_without_a_cluster_id_is_kept_apart_from_other_data(others):
-    for case in cases_of((WITHOUT_ORIGIN, *others)):
+@pytest.mark.parametrize("state", [WITHOUT_ORIGIN, "current", "behind", "restored", "imported"])
+def test_data_without_a_cluster_id_is_kept_apart_from_other_data(state):
+    for case in cases_of((WITHOUT_ORIGIN, state, "another ensemble")):
         play(*case)
+
+
+@pytest.mark.parametrize("late", [1, 2, 3])
+def test_zookeeper_directory_beside_a_restored_majority_keeps_its_writes(late):
+    """They stay in its tree, or in its quarantine if the majority is established first."""
+
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            await trio.sleep(1000)
+            operator = Operator(ensemble, UNRECORDED_COMMITS)
+            await operator.start_without((late,))
+            await operator.start_the_rest((late,))
+            await operator.resolve()
+            if late == 1:
+                assert len({peer.database.tree.digest for peer in ensemble.peers.values()}) == 1
+                saved = b"".join(ensemble.peers[1].disk.quarantine.files.values())
+                assert all(path.encode() in saved for path in WRITES[1:])
+            else:
+                await operator.check()
+
+    disk_states(3)
+    run(0, scenario)
 
 
 @pytest.mark.slow

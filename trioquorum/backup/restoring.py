@@ -44,7 +44,7 @@ from trioquorum.storage.set_aside import RECOVERED_SUFFIX, finish_set_aside, fol
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import zxid_epoch
-from trioquorum.zab.gaps import Gap, fork_zxid
+from trioquorum.zab.gaps import fork_zxid, terms_differ
 from trioquorum.zab.handshake import EPOCH_MAX
 from trioquorum.zab.losses import Loss
 from trioquorum.zab.reconfig import parse_config
@@ -149,7 +149,8 @@ def _has_origin(data_dir: Path, origin: bytes) -> bool:
         return False
     with suppress(OSError, msgspec.DecodeError):
         found = msgspec.json.decode((folder / ORIGIN_FILE).read_bytes(), type=dict[str, object])
-        return bool(found | {"fence": 0, "branch": 0} == msgspec.json.decode(origin))
+        found.pop("branch", None)  # Earlier versions wrote this key.
+        return bool(found | {"fence": 0} == msgspec.json.decode(origin))
     return False
 
 
@@ -221,7 +222,6 @@ class SurvivingData(msgspec.Struct, frozen=True, kw_only=True):
     counts: Counts
     voters: tuple[int, ...] = ()
     standing: Standing
-    gaps: tuple[Gap, ...] = ()
 
     @property
     def loss(self) -> Loss | None:
@@ -285,14 +285,17 @@ def _require_one_ensemble(found: Sequence[SurvivingData]) -> None:
                 f"{one.data_dir} may have another ensemble's snapshot; if ZooKeeper has run on it or it has the data "
                 f"to keep, remove {ORIGIN_FILE} from it; otherwise omit it"
             )
-        if is_foreign(one.standing.cluster_id, other.standing.cluster_id, predates=False) or is_foreign(
-            one.standing.served_branch, other.standing.served_branch, predates=False
-        ):
+        if is_foreign(one.standing.cluster_id, other.standing.cluster_id, predates=False):
             raise StorageError(
                 f"{one.data_dir} and {other.data_dir} belong to different ensembles (cluster id mismatch), so their "
                 "zxids cannot be compared; specify only the directories with the data to keep"
             )
-        if (fork := fork_zxid(one.gaps, other.standing.protected_zxid)) is not None:
+        if terms_differ(one.standing.gaps, other.standing.gaps, other.zxid):
+            raise StorageError(
+                f"{one.data_dir} and {other.data_dir} have different histories in epoch {zxid_epoch(other.zxid)}, "
+                "because of a restore or a rollback; specify only the directories with the data to keep"
+            )
+        if (fork := fork_zxid(one.standing.gaps, other.standing.protected_zxid)) is not None:
             raise StorageError(
                 f"{one.data_dir} and {other.data_dir} have different histories after {fork:#x}, because of a restore "
                 "or a rollback; specify only the directories with the data to keep"
@@ -323,7 +326,6 @@ def _find_data(data_dir: Path, loaded: LoadedDirectory) -> SurvivingData:
         counts=compute_counts(loaded.tree),
         voters=tuple(sorted(voters)),
         standing=loaded.standing,
-        gaps=loaded.origin.gaps,
     )
 
 
@@ -339,9 +341,7 @@ async def recover(plan: Plan) -> list[Path]:
     tree = loaded.tree
     # The old membership does not apply; the new ensemble writes its own.
     tree.set_config(b"", 0, 0)
-    origin = encode_origin(
-        plan.epoch, tree.last_zxid, loaded.origin.born, rolled_back=True, fence=plan.fence, branch=loaded.origin.branch
-    )
+    origin = encode_origin(plan.epoch, tree.last_zxid, loaded.origin.born, rolled_back=True, fence=plan.fence)
     kept = []
     log_dirs = {each.data_dir: each.log_dir for each in plan.found} | dict.fromkeys(plan.empty)
     for data_dir, log_dir in log_dirs.items():

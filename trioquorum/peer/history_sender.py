@@ -16,10 +16,11 @@ from trioquorum.errors import DiskFailed, LinkClosed, StorageError
 from trioquorum.events import LearnerSyncProgress
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.election_links import send
+from trioquorum.peer.java import JavaLink
 from trioquorum.storage.log_cursor import LogCursor
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.transport import Link
-from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_frames, encode_packets
+from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_frames, encode_packets, encode_tree_digest
 from trioquorum.zab.sync_plan import Record, SyncPlan
 
 SYNC_FRAME_BYTES: Final = 256 << 10
@@ -53,7 +54,7 @@ class HistorySender:
         self._reported_at = trio.current_time()
 
     async def send_plan(self, plan: SyncPlan) -> None:
-        """Send the history up to ``plan.current``.
+        """Send the history up to ``plan.current``. The tree must not have changed since the plan was made.
 
         Raises:
             LinkClosed: the link failed, or made no progress.
@@ -64,7 +65,10 @@ class HistorySender:
         if plan.mode == "SNAP":
             await self._send_snapshot()
         else:
-            await self._send_records(plan.proposals, [QuorumPacket(PacketType[plan.mode], plan.zxid)])
+            tree, digest = self._context.db.tree, None
+            if tree.keeps_digest and not isinstance(self._link, JavaLink):
+                digest = encode_tree_digest(plan.current, tree.digest)
+            await self._send_records(plan.proposals, [QuorumPacket(PacketType[plan.mode], plan.zxid, digest)])
         # Over a slow link, much of it may still be in the socket buffers.
         self.grace_s = load_s + trio.current_time() - began
 

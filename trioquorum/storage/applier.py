@@ -7,14 +7,14 @@ without any immediate symptom.
 ``CommittedLog`` holds the transactions that are logged but not yet applied, and the last few hundred applied ones. A
 learner that was briefly disconnected gets these from memory, without reading the log on disk (``zab/sync_plan.py``).
 
-``DigestCheck`` compares the tree with the digests in transactions and snapshots (disk-format §4, §7). A mismatch is
-counted and reported; at startup it counts as damage. A tree loaded from a fuzzy snapshot is compared only
-after it has caught up.
+``DigestCheck`` compares the tree with the digests in transactions and snapshots (disk-format §4, §7), and with a
+master's. A mismatch is counted and reported. At startup it counts as damage, and a learner asks for a snapshot
+(``peer/history_guard.py``). A tree loaded from a fuzzy snapshot is compared only after it has caught up.
 """
 
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from trioquorum.events import DigestMismatch, Events
@@ -37,8 +37,9 @@ class DigestCheck:
     ``exact`` is true if the tree reflects exactly its last transaction; a tree loaded from a fuzzy snapshot initially
     does not. ``history`` holds the most recent (zxid, digest) pairs, sampled at every 128th zxid.
 
-    ``diverged`` is true after a mismatch that shows the tree to be wrong, until the tree is replaced. A mismatch does
-    not show that while the tree has a non-ASCII path, because ZooKeeper hashes paths in its JVM's default charset.
+    ``diverged`` is true after a mismatch that shows the tree to be wrong, until the tree is replaced, and
+    ``on_diverged`` is called then. A logged digest does not show that while the tree has a non-ASCII path, because
+    ZooKeeper hashes paths in its JVM's default charset.
     """
 
     def __init__(self, events: Events) -> None:
@@ -46,10 +47,13 @@ class DigestCheck:
         self.first_mismatch = 0  # its zxid
         self.exact = True
         self.diverged = False
+        self.on_diverged: Callable[[], object] | None = None
         self.history: deque[tuple[int, int]] = deque(maxlen=HISTORY_MAX)
         self._events = events
         self._exact_from = sys.maxsize
         self._snapshot_digest: SnapshotDigest | None = None
+        self._master_zxid = -1
+        self._master_digest = 0
         self._mismatched = False
 
     def start_from_snapshot(self, tree: DataTree, expected: SnapshotDigest | None) -> None:
@@ -63,12 +67,19 @@ class DigestCheck:
         """Reset for a fuzzy tree received from a leader, which carries no digest."""
         self._snapshot_digest = None
         self._exact_from = sys.maxsize
+        self._master_zxid = -1
         self.exact = self.diverged = self._mismatched = False
         self.history.clear()
 
     def set_exact_from(self, zxid: int) -> None:
         """Treat the tree as exact once it has applied everything up to ``zxid``."""
         self._exact_from = zxid
+
+    def expect(self, tree: DataTree, zxid: int, digest: int) -> None:
+        """Compare the tree with a master's ``digest`` once it is at ``zxid``, which it may be already."""
+        self._master_zxid, self._master_digest = zxid, digest
+        if tree.keeps_digest and tree.last_zxid == zxid:
+            self._compare_with_master(tree)
 
     def applied(self, tree: DataTree, expected: TxnDigest | None) -> None:
         """Check the tree after a transaction; ``expected`` is the digest in that transaction, if any."""
@@ -81,6 +92,15 @@ class DigestCheck:
             self._check_snapshot_digest(tree)
         elif expected is not None and expected.version == VERSION:
             self._compare(tree, expected.tree_digest)
+        if zxid == self._master_zxid:
+            self._compare_with_master(tree)
+
+    def _compare_with_master(self, tree: DataTree) -> None:
+        """A master's whole history leaves no tree fuzzy, and its digest does not depend on a charset."""
+        self._master_zxid = -1
+        if tree.digest != self._master_digest:
+            self._report(tree, self._master_digest)
+            self._diverge()
 
     def _check_snapshot_digest(self, tree: DataTree) -> None:
         """Compare with the snapshot's digest once replay reaches its zxid; before that the tree is fuzzy."""
@@ -99,14 +119,23 @@ class DigestCheck:
             return
         if tree.last_zxid >= self._exact_from:
             self.exact = True
-        if self.exact:
-            self.mismatches += 1
-            self.first_mismatch = self.first_mismatch or tree.last_zxid
-            # A mismatch carries over into every later digest, so report it only once.
-            if not self._mismatched:
-                self._mismatched = True
-                self.diverged = self.diverged or has_portable_digest(tree)
-                self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
+        if self.exact and self._report(tree, expected) and has_portable_digest(tree):
+            self._diverge()
+
+    def _report(self, tree: DataTree, expected: int) -> bool:
+        """Count a mismatch. It carries over into every later digest, so report only the first, and then return True."""
+        self.mismatches += 1
+        self.first_mismatch = self.first_mismatch or tree.last_zxid
+        if self._mismatched:
+            return False
+        self._mismatched = True
+        self._events.emit(DigestMismatch(zxid=tree.last_zxid, expected=expected, found=tree.digest))
+        return True
+
+    def _diverge(self) -> None:
+        self.diverged = True
+        if self.on_diverged is not None:
+            self.on_diverged()
 
 
 Record = tuple[int, bytes]

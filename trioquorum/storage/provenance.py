@@ -8,8 +8,6 @@ the new list before it acknowledges NEWLEADER, so any quorum of an old list has 
 ``born`` The cluster id, drawn by the first leader or derived from a backup; 0 if unknown. Histories with different ids
 have nothing in common, whatever their zxids are.
 
-``branch`` The second part of the cluster id of restored data, drawn by its first leader (``zab/restores.py``).
-
 ``epoch``, ``committed`` The last epoch in which this server served, and a recent transaction that was committed and in
 its log. It does not follow a leader that lacks it, and it is incomplete if it lacks it itself.
 
@@ -67,7 +65,6 @@ class Origin:
         self.committed = committed
         self.lists = tuple(lists)
         self.born = born
-        self.branch = 0
         self.gaps: tuple[Gap, ...] = ()
         self.rollbacks: tuple[Gap, ...] = ()
         self.rolled_back = False
@@ -98,7 +95,7 @@ class Origin:
             raise StorageError(Diagnosis(f"{ORIGIN_FILE} cannot be read: {error}", Remedy.REMOVE_ORIGIN)) from None
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
         origin.rollbacks, origin.fence = file.rollbacks, file.fence
-        origin.witness, origin.branch = file.witness, file.branch
+        origin.witness = file.witness
         # Newer files that were copied in may have filled a gap.
         origin.gaps = tuple(gap for gap in file.gaps if fork_zxid([gap], last_zxid) is None)
         if ORIGIN_FILE not in names and last_zxid and not zxid_epoch(last_zxid):
@@ -142,7 +139,7 @@ class Origin:
         if not config.version and not (known and self.lists):
             self.lists = written_under if known else (*written_under, config)
             await self.save()
-        elif (self.born, self.branch, self.tracked) != (self._stored.born, self._stored.branch, self._stored.tracked):
+        elif (self.born, self.tracked) != (self._stored.born, self._stored.tracked):
             await self.save()
 
     async def serve(self, epoch: int, committed: int, config: QuorumConfig) -> None:
@@ -193,7 +190,6 @@ class Origin:
             self.fence,
             self.rollbacks,
             self.witness,
-            self.branch,
         )
 
 
@@ -211,7 +207,6 @@ class _File(msgspec.Struct, frozen=True):
     fence: int = 0
     rollbacks: tuple[Gap, ...] = ()
     witness: tuple[int, int] | None = None
-    branch: int = 0
 
 
 def fingerprint(record: tuple[int, bytes]) -> tuple[int, int]:
@@ -219,23 +214,14 @@ def fingerprint(record: tuple[int, bytes]) -> tuple[int, int]:
     return record[0], crc32(record[1][:_TXN_HEADER_BYTES])
 
 
-def encode_origin(
-    epoch: int, committed: int, cluster_id: int, *, rolled_back: bool, fence: int = 0, branch: int = 0
-) -> bytes:
+def encode_origin(epoch: int, committed: int, cluster_id: int, *, rolled_back: bool, fence: int = 0) -> bytes:
     """Return the ``origin`` file for data that an operator's command wrote, which any list of servers may use."""
-    file = _File(
-        epoch,
-        f"{committed if zxid_counter(committed) else 0:x}",
-        cluster_id,
-        rolled_back=rolled_back,
-        fence=fence,
-        branch=branch,
-    )
-    return msgspec.json.encode(file)
+    zxid = f"{committed if zxid_counter(committed) else 0:x}"
+    return msgspec.json.encode(_File(epoch, zxid, cluster_id, rolled_back=rolled_back, fence=fence))
 
 
 def new_cluster_id(now_ms: int, server_id: int) -> int:
-    """Return the cluster id for an ensemble that ``server_id`` founds at ``now_ms``."""
+    """Return the id of an ensemble that ``server_id`` founds at ``now_ms``, or of a term that it begins then."""
     return now_ms << 8 | server_id & 0xFF
 
 

@@ -1,9 +1,14 @@
-"""The ranges of zxids that are not part of an ensemble's history (quorum-protocol §21.3). Pure.
+"""The terms of an ensemble's history, and the unused zxids between them (quorum-protocol §21.3). Pure.
 
 Zxids alone cannot tell whether one history contains another: a higher epoch looks newer even if it began from an old
 backup. So every leader records where the history ended when its epoch began, and passes the recent entries on to its
 learners. In normal operation a gap holds only proposals that were never committed. A client that has seen a zxid in a
 gap, or a server that knows one to be committed, has therefore seen data that was rolled back or lost.
+
+A zxid identifies a transaction only while no epoch is used twice. A quorum that was rolled back uses its next epoch
+again, and unrelated ensembles share epoch numbers. So each entry also carries a **term id**, drawn by its leader. Two
+histories with the same id for an epoch agree up to the end of the shorter one in that epoch, and two with different ids
+have forked. A missing id proves nothing: ZooKeeper and earlier versions draw none, and old entries are dropped.
 """
 
 from collections.abc import Sequence
@@ -12,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from trioquorum.wire.zxid import zxid_counter
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 
 GAPS_MAX: Final = 32
 """The number of gaps that are remembered, one per leader. Sessions that predate them have long expired."""
@@ -23,19 +28,21 @@ KEPT_ROLLBACKS_MAX: Final = GAPS_MAX // 4
 ROLLBACKS_MAX: Final = 1024
 
 _GAP: Final = Struct(">qq?")
-_BRANCH: Final = Struct(">q")
+_LONG: Final = Struct(">q")
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
     """No zxid strictly between ``after`` and ``before`` is in the history.
 
     ``before`` is the start of an epoch, or the transaction that installed a snapshot in a running ensemble.
-    ``rollback`` means that committed transactions are known to have been undone.
+    ``rollback`` means that committed transactions are known to have been undone. ``term`` is the id of the term
+    whose epoch starts at ``before``, or 0 if it is unknown.
     """
 
     after: int
     before: int
     rollback: bool = False
+    term: int = 0
 
 
 def undoes(gaps: Sequence[Gap], seen_zxid: int) -> bool:
@@ -54,41 +61,77 @@ def fork_zxid(gaps: Sequence[Gap], zxid: int) -> int | None:
 
 def with_gap(gaps: Sequence[Gap], gap: Gap) -> tuple[Gap, ...]:
     """Return ``gaps`` with ``gap`` appended, dropping the oldest beyond ``GAPS_MAX`` except for recent rollbacks."""
-    extended = [*gaps, gap]
+    extended = [*(each for each in gaps if _without_term(each) != _without_term(gap)), gap]
     kept = [each for each in extended if each.rollback][-KEPT_ROLLBACKS_MAX:]
     while len(extended) > GAPS_MAX:
         del extended[next((at for at, each in enumerate(extended) if each not in kept), 0)]
     return tuple(extended)
 
 
-def covers(gaps: Sequence[Gap], zxid: int) -> bool:
-    """Return True if ``gaps`` has an entry for every leader since ``zxid``."""
-    consecutive = gaps if len(gaps) < GAPS_MAX else [gap for gap in gaps if not gap.rollback]
-    return bool(consecutive) and consecutive[0].after <= zxid
-
-
 def with_rollbacks(rollbacks: Sequence[Gap], gaps: Sequence[Gap]) -> tuple[Gap, ...]:
     """Return ``rollbacks`` with the new ones among ``gaps`` appended, dropping the oldest beyond ``ROLLBACKS_MAX``."""
-    return tuple(dict.fromkeys((*rollbacks, *(gap for gap in gaps if gap.rollback))))[-ROLLBACKS_MAX:]
+    added = (_without_term(gap) for gap in gaps if gap.rollback)
+    return tuple(dict.fromkeys((*rollbacks, *added)))[-ROLLBACKS_MAX:]
+
+
+# Term ids
+
+
+def term_of(gaps: Sequence[Gap], zxid: int) -> int:
+    """Return the id of the term that issued ``zxid``, or 0 if it is unknown."""
+    start = epoch_start_zxid(zxid_epoch(zxid))
+    return next((gap.term for gap in reversed(gaps) if gap.before == start), 0)
+
+
+def terms_differ(own: Sequence[Gap], other: Sequence[Gap], zxid: int) -> bool:
+    """Return True if two histories are known to have had different terms in the epoch of ``zxid``."""
+    terms = term_of(own, zxid), term_of(other, zxid)
+    return all(terms) and terms[0] != terms[1]
+
+
+def shared_zxid(own: Sequence[Gap], zxid: int, other: Sequence[Gap], other_zxid: int) -> int | None:
+    """Return how far a history that ends at ``zxid`` is part of one that ends at ``other_zxid``; None if unproven.
+
+    A proof needs the same term in both, and the point at which the other history left that term. The start of an
+    epoch needs only the former, because it comes before all of the term's transactions.
+    """
+    if not term_of(own, zxid) or term_of(own, zxid) != term_of(other, zxid):
+        return None
+    if not zxid_counter(zxid):
+        return zxid
+    end = min([other_zxid, *(gap.after for gap in other if gap.before > zxid and not zxid_counter(gap.before))])
+    return min(zxid, end) if zxid_epoch(end) <= zxid_epoch(zxid) else None
+
+
+def keep_confirmed_terms(own: Sequence[Gap], other: Sequence[Gap]) -> tuple[Gap, ...]:
+    """Return ``own`` without the term ids that may stop being true once the ``other`` history is adopted.
+
+    All ids stay if the other history has the newest one, because it then descends from that term.
+    """
+    newest = next((gap for gap in reversed(own) if gap.term), None)
+    if newest is None or newest.term == term_of(other, newest.before):
+        return tuple(own)
+    return tuple(gap if gap.term == term_of(other, gap.before) else _without_term(gap) for gap in own)
+
+
+def _without_term(gap: Gap) -> Gap:
+    return Gap(gap.after, gap.before, gap.rollback)
+
+
+# LEADERINFO
 
 
 def encode_gaps(gaps: Sequence[Gap]) -> bytes:
-    """Encode gaps for LEADERINFO, where they follow the cluster id: a count, then the entries."""
-    return bytes((len(gaps),)) + b"".join(_GAP.pack(gap.after, gap.before, gap.rollback) for gap in gaps)
-
-
-def encode_branch(branch: int) -> bytes:
-    """Encode a branch id (``zab/restores.py``) for LEADERINFO, where it follows the gaps unless it is 0."""
-    return _BRANCH.pack(branch) if branch else b""
-
-
-def decode_branch(data: bytes) -> int:
-    """Decode the branch id after the gaps at the start of ``data``, or return 0 if there is none."""
-    at = 1 + data[0] * _GAP.size if data else 0
-    return int(_BRANCH.unpack_from(data, at)[0]) if len(data) >= at + _BRANCH.size else 0
+    """Encode gaps for LEADERINFO, where they follow the cluster id: a count, the ranges, a reserved 0, the term ids."""
+    ranges = b"".join(_GAP.pack(gap.after, gap.before, gap.rollback) for gap in gaps)
+    return bytes((len(gaps),)) + ranges + _LONG.pack(0) + b"".join(_LONG.pack(gap.term) for gap in gaps)
 
 
 def decode_gaps(data: bytes) -> tuple[Gap, ...]:
-    """Decode the gaps at the start of ``data``. ZooKeeper and earlier versions send none."""
+    """Decode the gaps at the start of ``data``. ZooKeeper sends none, and earlier versions send none or no term ids."""
     count = min(data[0], (len(data) - 1) // _GAP.size, GAPS_MAX) if data else 0
-    return tuple(Gap(*_GAP.unpack_from(data, 1 + index * _GAP.size)) for index in range(count))
+    ranges = [_GAP.unpack_from(data, 1 + index * _GAP.size) for index in range(count)]
+    terms = data[1 + data[0] * _GAP.size + _LONG.size :] if data else b""
+    if len(terms) < count * _LONG.size:
+        return tuple(Gap(*each) for each in ranges)
+    return tuple(Gap(*each, *_LONG.unpack_from(terms, index * _LONG.size)) for index, each in enumerate(ranges))

@@ -94,6 +94,13 @@ class LoadSnapshot(msgspec.Struct, frozen=True, gc=False):
     zxid: int
 
 
+class ExpectDigest(msgspec.Struct, frozen=True, gc=False):
+    """Compare the tree with the master's ``digest`` once it is at ``zxid``, which it may be already."""
+
+    zxid: int
+    digest: int
+
+
 class Log(msgspec.Struct, frozen=True, gc=False):
     """Append these (zxid, payload) records to the log. After the flush, ``acknowledge`` returns the ACK to send."""
 
@@ -178,6 +185,7 @@ Effect = (
     | SendPacket
     | Truncate
     | LoadSnapshot
+    | ExpectDigest
     | Log
     | FlushLog
     | Commit

@@ -10,8 +10,8 @@ until the data has served. A server with a fence leads only epochs above the clo
 restored first and started afterwards has only epochs above all its fences. A leader whose history has an epoch at or
 below the fence descends from an earlier restore, and is not followed.
 
-The first leader of restored data completes the cluster id by drawing a **branch id**, so two ensembles from one backup
-never mix, even if their epochs coincide. It is a separate field because earlier versions refuse a changed cluster id.
+Two ensembles that were started from one backup differ in their term ids (``zab/gaps.py``), even if their epochs
+coincide.
 """
 
 from collections.abc import Sequence

@@ -6,7 +6,8 @@ model checker all get their answers here:
 - ``Standing`` is a replica's state, which begins with the verdict on its files (``storage/verdict.py``). It says what
   the replica reports in a vote, and whether it may serve read-only clients.
 - ``may_follow`` keeps a replica from a leader that lacks committed transactions, and ``vouches_for`` decides whether
-  its promise may help to establish that leader.
+  its promise may help to establish that leader. ``plan_quarantine`` says what it must copy before a leader's snapshot
+  replaces its history.
 - ``may_establish`` decides whether a leader may impose its history. ``find_former_voters`` keeps a standalone server
   from serving the data of an ensemble.
 
@@ -26,7 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
-from trioquorum.zab.gaps import Gap, fork_zxid
+from trioquorum.zab.gaps import Gap, fork_zxid, shared_zxid, terms_differ
 from trioquorum.zab.losses import Loss
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.restores import predates_restore
@@ -38,8 +39,9 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     ``loss`` says why it is incomplete. ``damaged_up_to`` is the highest zxid that its damaged files may hold.
     ``trusted`` is false for an empty directory that is not known to be new. ``fuzzy`` is true between a leader's
     snapshot and the transactions that make it exact. ``untouched`` means that it has no transaction, and
-    ``unknown_source`` that its tree may be another ensemble's.
-    ``committed``, ``served_epoch``, ``cluster_id``, ``branch`` and ``fence`` are those of its ``origin`` file.
+    ``unknown_source`` that its tree may be another ensemble's. ``diverged`` means that a digest has shown its tree to
+    differ from a leader's, and that it wants a snapshot; it stays complete, because the alarm may be false.
+    ``committed``, ``served_epoch``, ``cluster_id``, ``gaps`` and ``fence`` are those of its ``origin`` file.
     """
 
     last_zxid: int
@@ -51,18 +53,14 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     fuzzy: bool = False
     untouched: bool = False
     unknown_source: bool = False
+    diverged: bool = False
     snapshot_zxid: int = 0
     snapshot_end: int = 0
     committed: int = 0
     served_epoch: int = 0
     cluster_id: int = 0
-    branch: int = 0
+    gaps: Sequence[Gap] = ()
     fence: int = 0
-
-    @property
-    def served_branch(self) -> int:
-        """The branch id, or 0 until the data has served: the leader that drew it may never have been established."""
-        return self.branch if self.served_epoch and not self.fence else 0
 
     @property
     def complete(self) -> bool:
@@ -93,11 +91,13 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     def joinable_zxid(self) -> int:
         """The last zxid to report to a leader, or −1 to request a snapshot.
 
-        An incomplete replica with a torn, empty or doubtful tree reports 0, which also gets it a snapshot, but lets it
-        count towards the quorum.
+        A diverged replica reports 0, and so does an incomplete one with a torn, empty or doubtful tree. That also gets
+        it a snapshot, but lets it count towards the quorum.
         """
         if self.needs_snapshot:
             return -1
+        if self.diverged:
+            return 0
         needs_tree = self.last_zxid < self.snapshot_end or self.untouched or self.unknown_source
         return 0 if self.loss and needs_tree else self.last_zxid
 
@@ -115,6 +115,8 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
         """Why the replica must not serve read-only clients, or an empty string if it may."""
         if self.fuzzy:
             return "its synchronization with a leader was interrupted"
+        if self.diverged:
+            return "its tree differs from the leader's"
         if self.loss is not None:
             return self.loss.reason
         return "it has never had any data" if self.untouched and not self.epoch else ""
@@ -155,7 +157,6 @@ class LeaderInfo(NamedTuple):
     zxid: int
     cluster_id: int = 0
     gaps: Sequence[Gap] = ()
-    branch: int = 0
 
 
 class Objection(NamedTuple):
@@ -180,8 +181,11 @@ def may_follow(standing: Standing, leader: LeaderInfo, *, predates: bool = False
         if standing.epoch and standing.cluster_id:
             # There is nothing to keep, but the epoch would pass for a position in the leader's history.
             return Objection("it has served an empty tree as part of a separate ensemble", keeps_data=False)
-    if is_foreign(standing.served_branch, leader.branch, predates=False):
-        return Objection("cluster id mismatch: its data was restored separately from the same backup")
+    if not standing.untouched and terms_differ(standing.gaps, leader.gaps, standing.last_zxid):
+        return Objection(
+            f"its history has a different epoch {zxid_epoch(standing.last_zxid)}: one side was rolled back, or the two "
+            "were restored separately"
+        )
     if predates_restore(leader.gaps, standing.fence):
         return Objection("its ensemble was started before this server was restored or recovered")
     if standing.untouched and not standing.complete and standing.damaged_up_to is None:
@@ -208,17 +212,47 @@ def vouches_for(standing: Standing, leader_epoch: int, leader_zxid: int, *, in_e
     is on no server. If the leader may lack that rest, the replica asks not to be counted, and synchronizes only if the
     leader is established without it. A complete leader that is ``in_every_quorum`` has everything that was committed.
 
-    A replica of unknown source reports none of its data, although all of it may be committed.
+    A replica of unknown source reports none of its data, although all of it may be committed. Neither does a diverged
+    one, so it applies rule A itself, to the leader's vote.
     """
+    if standing.diverged and knowledge(leader_epoch, leader_zxid) < knowledge(standing.epoch, standing.last_zxid):
+        return False
     has_all_commits = in_every_quorum and leader_epoch > 0
     is_ahead = knowledge(leader_epoch, leader_zxid)[1] < standing.last_zxid
     if standing.unknown_source and standing.loss and is_ahead and not has_all_commits:
         return False
     if standing.damaged_up_to is None:
-        lacks_committed = standing.last_zxid <= leader_zxid < standing.committed
+        is_older = knowledge(leader_epoch, leader_zxid)[1] < standing.committed
+        lacks_committed = standing.last_zxid <= leader_zxid and is_older
         return standing.usable or not (leader_epoch and lacks_committed)
     needed = knowledge(standing.current_epoch, standing.damaged_up_to)
     return leader_zxid > 0 and (knowledge(leader_epoch, leader_zxid) >= needed or has_all_commits)
+
+
+class QuarantinePlan(NamedTuple):
+    """The copy that a replica keeps before a leader's snapshot replaces its history.
+
+    It holds the transactions after ``fork``, or everything if the ancestry is ``unproven``. A ``routine`` copy is only
+    a precaution: nothing suggests that the leader lacks any of it.
+    """
+
+    fork: int | None = None
+    unproven: bool = False
+    routine: bool = False
+
+
+def plan_quarantine(standing: Standing, leader_gaps: Sequence[Gap], snapshot_zxid: int) -> QuarantinePlan:
+    """Decide what a replica copies before it installs a leader's snapshot as of ``snapshot_zxid``."""
+    if standing.untouched:
+        return QuarantinePlan()
+    last = standing.last_zxid
+    is_doubtful = standing.diverged or (standing.unknown_source and not standing.complete)
+    if not is_doubtful and (shared := shared_zxid(standing.gaps, last, leader_gaps, snapshot_zxid)) is not None:
+        return QuarantinePlan(shared)
+    has_forked = is_doubtful or last > snapshot_zxid or fork_zxid(leader_gaps, last) is not None
+    has_term_ids = any(gap.term for gap in leader_gaps)
+    # A fuzzy replica was interrupted in an earlier snapshot transfer, which has copied its own history.
+    return QuarantinePlan(unproven=True, routine=standing.fuzzy or not (has_forked or has_term_ids))
 
 
 # Leading

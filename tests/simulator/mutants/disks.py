@@ -1,7 +1,7 @@
 """Bugs in what is written to disk, and when."""
 
 import struct
-from collections.abc import AsyncIterable, Sequence
+from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 from zlib import adler32
@@ -178,10 +178,10 @@ FAR_BEHIND: Final[Any] = {"kinds": ("crash", "stop"), "limits": SNAPSHOTS, "sett
 def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
     replace, write = Database.replace, snapshot_files.write_snapshot
 
-    async def taking_over(self: Database, chunks: AsyncIterable[bytes], zxid: int, fork: int | None = None) -> None:
+    async def taking_over(self: Database, *args: Any, **options: Any) -> None:
         token = _TAKING_OVER.set(True)
         try:
-            await replace(self, chunks, zxid, fork)
+            await replace(self, *args, **options)
         finally:
             _TAKING_OVER.reset(token)
 

@@ -125,9 +125,9 @@ def replaced_machine_stays_without_a_vote(patch: pytest.MonkeyPatch) -> None:
     """The peer does not vote until its next start, although it has received the leader's snapshot."""
     real = Database.replace
 
-    async def replace(self: Database, *args: Any) -> None:
+    async def replace(self: Database, *args: Any, **options: Any) -> None:
         trusted = self._trusted
-        await real(self, *args)
+        await real(self, *args, **options)
         self._trusted = trusted
 
     patch.setattr(Database, "replace", replace)
