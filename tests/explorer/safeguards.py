@@ -3,8 +3,19 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from trioquorum.errors import PeerProtocolError
-from trioquorum.zab import election, establishment, handshake, history_transfer, learner_effects as effects, standing
+from trioquorum.storage.applier import DigestCheck
+from trioquorum.zab import (
+    election,
+    establishment,
+    gaps,
+    handshake,
+    history_transfer,
+    learner_effects as effects,
+    standing,
+)
 from trioquorum.zab.election import Election
 from trioquorum.zab.establishment import Step
 from trioquorum.zab.handshake import EpochAgreement, Handover
@@ -332,3 +343,31 @@ def an_empty_voter_trusts_no_single_leader(patch):
 @safeguard("lost-disk-deposed", "without delivered writes")
 def an_empty_voter_does_not_rejoin_a_deposed_leader(patch):
     an_empty_voter_trusts_no_single_leader(patch)
+
+
+# Telling histories apart (quorum-protocol §21.4)
+
+
+@safeguard("rollback", "serves a tree that differs")
+def a_different_term_id_is_refused(patch):
+    patch.setattr(standing, "terms_differ", lambda *_: False)
+
+
+@safeguard("foreign-disk", "serves a tree that differs")
+def a_learner_acts_on_a_digest_mismatch(patch):
+    patch.setattr(DigestCheck, "_diverge", lambda self: None)
+
+
+@safeguard("foreign-disk", "discarded without a copy")
+def a_snapshot_without_proof_keeps_a_copy(patch):
+    def copy_only_a_known_fork(own, leader_gaps, _):
+        return standing.QuarantinePlan(gaps.fork_zxid(leader_gaps, own.last_zxid))
+
+    patch.setattr(standing, "plan_quarantine", copy_only_a_known_fork)
+
+
+@safeguard("false-alarm", "without the acknowledged writes")
+def a_diverged_voter_applies_rule_a_itself(patch):
+    @wrap(patch, standing, "vouches_for")
+    def vouch_for_any_leader(real, own, *vote):
+        return real(replace(own, diverged=False), *vote)

@@ -6,6 +6,7 @@ from tests.explorer.copy_in_discovery import CopyingElections, CopyingReplicatio
 from tests.explorer.election import Elections
 from tests.explorer.losses import FAULTS
 from tests.explorer.replication import Replication
+from tests.explorer.rollbacks import Rollbacks
 
 ATOMIC_JOIN = ("up", "handshake")
 ATOMIC_JOIN_AND_FLUSH = (*ATOMIC_JOIN, "flush")
@@ -122,6 +123,14 @@ SCENARIOS = {
         instant=ATOMIC_JOIN_AND_FLUSH,
         only=only(lead=(3, 4), lose_disk=(3,), transfer=(3,)),
     ),
+    "rollback": Rollbacks(terms=2, writes=2, faults=1, rolls_back=True, kinds=("znode", "session")),
+    "rollback-crash": Rollbacks(terms=2, writes=2, faults=1, crashes=1, rolls_back=True),
+    "rollback-older-peer": Rollbacks(terms=2, writes=2, faults=1, rolls_back=True, versions=("new", "new", "older")),
+    "rollback-zookeeper-peer": Rollbacks(
+        terms=2, writes=2, faults=1, rolls_back=True, versions=("new", "new", "zookeeper")
+    ),
+    "foreign-disk": Rollbacks(terms=2, writes=1, faults=1, crashes=1, foreign=("trioquorum", "zookeeper")),
+    "false-alarm": Rollbacks(terms=2, writes=1, alarms=2),
     "election": Elections("1.1 1.2 1.1"),
     "election-two-up": Elections("1.1 1.2 -", timeouts=4),
     "election-cuts": Elections("1.1 1.3 1.2", ANY_CUTS_OF_THREE, timeouts=2, delays=1),

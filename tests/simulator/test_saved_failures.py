@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from trioquorum.simulator.faults import disks
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import simulate
 
@@ -17,7 +18,7 @@ PLANS = {
     for file in sorted((Path(__file__).parent / "failures").glob("*.json"))
 }
 
-KNOWN_BUGS = frozenset({"only-weighted-voter-loses-its-data"})
+KNOWN_BUGS: frozenset[str] = frozenset()
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 QUICK = list(PLANS)[::50]
@@ -37,6 +38,16 @@ def case(name):
 def test_regression_plan_passes(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure
+
+
+@pytest.mark.long
+def test_voter_that_is_a_quorum_alone_is_spared_only_because_of_the_documented_assumption(monkeypatch):
+    """If it does lose its data, the others keep theirs and wait for an operator (guarantees.md, Lost disks)."""
+    monkeypatch.setattr(disks, "_loses_data", lambda *_: False)
+    lines = []
+    report = simulate(PLANS["only-weighted-voter-loses-its-data"], tell=lines.append)
+    assert "a healed ensemble serves" in report.failure.what
+    assert any("history_kept" in line for line in lines)
 
 
 def test_manual_lists_exactly_the_known_bugs():

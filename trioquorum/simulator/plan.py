@@ -195,6 +195,9 @@ RECONFIG_SHARE: Final = 0.09
 JAVA_SHARE: Final = 0.1
 """Fraction of plans with peers that emulate ZooKeeper servers."""
 
+ROLLBACK_SHARE: Final = 0.15
+"""Fraction of plans that end with rolled-back and swapped disks."""
+
 SAFETY_S: Final = (5.0, 25.0)
 """The range from which the duration of the fault phase is drawn, unless it is given."""
 
@@ -219,6 +222,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     ``java`` emulate ZooKeeper servers. ``alone``, ``throttles``, ``log_apart`` and ``restores`` are as in ``Options``.
     ``sockets``: clients connect over simulated sockets with partial writes, instead of links. ``weights`` gives each
     voter's weight within its group. ``regions`` gives each member's region; ``delay_s`` then applies between regions.
+    ``rolls_back``: the run ends with the faults of ``rollbacks.py``.
     """
 
     seed: int
@@ -244,6 +248,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     sockets: bool = False
     weights: tuple[int, ...] = ()
     regions: tuple[int, ...] = ()
+    rolls_back: bool = False
 
     @property
     def reconfigures(self) -> bool:
@@ -340,6 +345,7 @@ def draw(
         + tuple(fault for kind in RARE_KINDS for fault in _rare_faults(kind, seed, length_s, kinds))
         + _triggered_faults(seed, length_s, kinds)
         + _client_faults(seed, length_s, kinds),
+        rolls_back=not plain and "empty_disk" in kinds and random.Random(f"rollback/{seed}").random() < ROLLBACK_SHARE,
     )
     plan = _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
     return _with_tuning(plan, tuned, kinds) if is_tuned else plan

@@ -10,6 +10,7 @@
   gets requests and faults that no workload produces (``protocol_probes``, ``lasting_faults``, ``quiescent_checks``,
   ``gray_failures``).
 - **shutdown**: no link, listener or task may be left.
+- **rollbacks**: in a second ensemble, disks are rolled back and swapped (``rollbacks``).
 
 A run must depend only on its plan, or a failure could not be reproduced. So every component has its own ``Random``,
 derived from the seed, and tasks are scheduled by ``testing.seeded``.
@@ -40,7 +41,7 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
-from trioquorum.simulator import gray_failures, lasting_faults, pressure, protocol_probes, quiescent_checks
+from trioquorum.simulator import gray_failures, lasting_faults, pressure, protocol_probes, quiescent_checks, rollbacks
 from trioquorum.simulator.checkers import check_history, liveness, replies, sessions, trees
 from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
 from trioquorum.simulator.committed_history import CommittedHistory, committed
@@ -146,6 +147,12 @@ class Run:
             self.report.calls = self.history.calls
         self.phase = "shutdown"
         quiescent_checks.check_no_leaks(self.network)
+        if self.plan.rolls_back:
+            self.phase = "rollbacks"
+            try:
+                await rollbacks.check(self.plan, self.report.counts, self.trace)
+            finally:
+                self.report.virtual_s = trio.current_time()
 
     @asynccontextmanager
     async def _ensemble(self) -> AsyncIterator[MemoryEnsemble]:

@@ -1,6 +1,8 @@
 """Disk faults: latency, hangs, errors, lack of space and corruption."""
 
 from collections.abc import Callable
+from copy import copy
+from random import Random
 from typing import Final
 
 import trio
@@ -21,6 +23,9 @@ ZEROED_SHARE: Final = 0.5
 """The share of ``flipped_bit`` faults that zero an extent instead."""
 BULK_LOSS_SHARE: Final = 0.15
 """The share of ``lost_file`` faults that remove the log directory, and of those that remove all data files."""
+
+Hit = Callable[[SimDisk, Random], object]
+"""Damages a disk, and returns a description of the damage, or None if there was nothing to damage."""
 
 
 async def slow_disk(nemesis: Nemesis, fault: Fault) -> None:
@@ -69,24 +74,24 @@ async def full_disk(nemesis: Nemesis, fault: Fault) -> None:
 async def flipped_bit(nemesis: Nemesis, fault: Fault) -> None:
     """Flip one bit or zero an extent of a log or snapshot while the peer is down, on any minority of the disks."""
     hit = SimDisk.flip_bit if fault.b < 1 - ZEROED_SHARE else SimDisk.zero_extent
-    await _damage(nemesis, fault, lambda disk: hit(disk, nemesis.rng), overlaps=True)
+    await _damage(nemesis, fault, hit, overlaps=True)
 
 
 async def lost_file(nemesis: Nemesis, fault: Fault) -> None:
     """Delete a log or a snapshot while the peer is down; sometimes the whole log directory, or all of both kinds."""
     if fault.b < 1 - 2 * BULK_LOSS_SHARE:
-        await _damage(nemesis, fault, lambda disk: disk.lose_file(nemesis.rng))
+        await _damage(nemesis, fault, SimDisk.lose_file)
     else:
-        await _damage(
-            nemesis, fault, SimDisk.lose_data_files if fault.b < 1 - BULK_LOSS_SHARE else SimDisk.lose_log_directory
-        )
+        lose = SimDisk.lose_data_files if fault.b < 1 - BULK_LOSS_SHARE else SimDisk.lose_log_directory
+        await _damage(nemesis, fault, lambda disk, _: lose(disk))
 
 
-async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], object], *, overlaps: bool = False) -> None:
+async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = False) -> None:
     """Power a peer off, damage its disk and restart it, whichever other peers are down or behind.
 
     Other peers may be damaged already only with ``overlaps``, and only if the intact ones remain a quorum. So every
-    acknowledged write is still on some disk (guarantees.md, Lost disks).
+    acknowledged write is still on some disk. The guarantee also assumes that the servers without any record of a write
+    are not a quorum by themselves, so a voter that is one loses no transaction (guarantees.md, Lost disks).
     """
     peer = nemesis.peer(fault.a)
     configs = _known_configs(nemesis)
@@ -102,7 +107,8 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
         nemesis.damaged.discard(peer)
         return
     await ensemble.wait_down(peer)
-    damage = hit(nemesis.disk(peer))
+    is_quorum = any(it.contains_quorum({peer}) for it in configs)
+    damage = None if is_quorum and _loses_data(nemesis, peer, hit) else hit(nemesis.disk(peer), nemesis.rng)
     if damage is None:
         nemesis.damaged.discard(peer)
     else:
@@ -118,6 +124,14 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Callable[[SimDisk], objec
     while ensemble.peers[peer].established is None:
         await trio.sleep(1)  # It may crash several times before it is repaired.
     nemesis.damaged.discard(peer)
+
+
+def _loses_data(nemesis: Nemesis, peer: int, hit: Hit) -> bool:
+    """Return True if ``hit`` would cost a stopped peer a transaction. This tries it on a copy of the disk."""
+    disk = nemesis.disk(peer)
+    trial = disk.copy()
+    hit(trial, copy(nemesis.rng))
+    return not trial.can_start() or trial.logged_zxid() < disk.logged_zxid()
 
 
 def _known_configs(nemesis: Nemesis) -> list[QuorumConfig]:

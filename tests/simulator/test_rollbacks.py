@@ -1,0 +1,67 @@
+"""The simulator's phase of rolled-back and swapped disks, and that it notices the removal of each rule."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+
+from tests.kit.budget import NIGHTLY
+from tests.recovery.removals import interpreted_only
+from trioquorum.invariants import InvariantViolation
+from trioquorum.peer import history_guard
+from trioquorum.simulator import rollbacks
+from trioquorum.simulator.plan import draw
+from trioquorum.simulator.trace import Trace
+from trioquorum.testing import seeded
+from trioquorum.zab import gaps, standing
+
+pytestmark = pytest.mark.slow
+
+
+def run_phase(seed, java=(), **settings):
+    plan, counts = draw(seed, ["register"]), Counter()
+    plan = replace(plan, java=java, settings=plan.settings | settings)
+    seeded.run(seed, rollbacks.check, plan, counts, Trace())
+    return counts
+
+
+@pytest.mark.parametrize("seed", range(200 if NIGHTLY else 4))
+def test_both_rules_hold(seed):
+    counts = run_phase(seed, java=((), (), (1,), (2, 3))[seed % 4])
+    assert counts["disks rolled back"] + counts["disks swapped"] >= rollbacks.ROUNDS
+
+
+def without_term_ids(patch):
+    patch.setattr(standing, "terms_differ", lambda *_: False)
+
+
+def without_acting_on_digests(patch):
+    patch.setattr(history_guard.HistoryGuard, "_needs_repair", False)
+
+
+def without_copies(patch):
+    def copy_only_a_known_fork(own, leader_gaps, _):
+        return standing.QuarantinePlan(gaps.fork_zxid(leader_gaps, own.last_zxid))
+
+    patch.setattr(history_guard, "plan_quarantine", copy_only_a_known_fork)
+
+
+@interpreted_only
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("remove", "settings", "violation"),
+    [
+        (without_term_ids, {"tree_digests": False}, "no member serves a tree that differs"),
+        (without_acting_on_digests, {"tree_digests": True}, "no member serves a tree that differs"),
+        (without_copies, {"tree_digests": True}, "discarded without a copy"),
+    ],
+)
+def test_phase_fails_without_each_rule(monkeypatch, remove, settings, violation):
+    def run_seeds():
+        for seed in range(100):
+            run_phase(seed, **settings)
+
+    remove(monkeypatch)
+    with pytest.raises((InvariantViolation, ExceptionGroup)) as raised:
+        run_seeds()
+    assert violation in repr(raised.value)
