@@ -1,5 +1,6 @@
 """Errors in an embedded peer: most restart it, a fatal one reaches the program, and sessions do not depend on it."""
 
+import errno
 import sys
 import threading  # noqa: TID251 - a timer beside a blocking call
 from contextlib import ExitStack
@@ -14,8 +15,10 @@ from tests.embedding.deployment import deploy
 from tests.kit.processes import free_ports, wait_until
 from trioquorum.client import RequestFailed, State, blocking, recipes
 from trioquorum.embedding.instance import Instance
+from trioquorum.embedding.supervisor import explain_failure
 from trioquorum.errors import ConfigError, DiskFailed
 from trioquorum.invariants import InvariantViolation
+from trioquorum.storage.async_log_file import failure
 
 pytestmark = pytest.mark.long
 
@@ -131,3 +134,8 @@ def test_only_the_default_switch_interval_is_lowered(before, after, tmp_path, re
     (me,) = [f"127.0.0.1:{port}" for port in free_ports(1)]
     with trioquorum.cluster(me, [me], tmp_path, settings=SMALL):
         assert sys.getswitchinterval() == pytest.approx(after, rel=0.01)
+
+
+def test_a_lack_of_descriptors_is_not_blamed_on_the_disk(tmp_path):
+    error = failure(tmp_path / "origin", OSError(errno.EMFILE, "Too many open files"), out_of_space=False)
+    assert explain_failure(error, tmp_path).endswith("raise the limit on open files")

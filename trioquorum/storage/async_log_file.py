@@ -177,7 +177,8 @@ def failure(path: Path, error: OSError, *, out_of_space: bool) -> DiskFailed:
     """Build the exception for a failed write to ``path``. ``out_of_space``: space ran out before any flush."""
     if out_of_space:
         return DiskFull(f"{path} cannot be written: {error.strerror}")
-    hint = access_hint(path, error) or "; this peer stops, repair the disk"
+    remedy = "raise the limit on open files" if error.errno in (errno.EMFILE, errno.ENFILE) else "repair the disk"
+    hint = access_hint(path, error) or f"; this peer stops, {remedy}"
     return DiskFailed(f"{path} cannot be written: {error.strerror}{hint}")
 
 
