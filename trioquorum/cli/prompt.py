@@ -32,7 +32,16 @@ from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 SHELL_ONLY: Final = frozenset(("serve", "ensemble", "run", "takeover", "simulate", "prompt"))
 """The commands that take over the process: they run servers, or a prompt."""
 
+SESSION_COMMANDS: Final = ("login", "whoami", "sync")
 BUILTIN_COMMANDS: Final = ("quit", "exit", "help")
+
+_SECTIONS: Final = {
+    **{title: tuple(name for name in names if name not in SHELL_ONLY) for title, names in SECTIONS.items()},
+    "This session": SESSION_COMMANDS,
+}
+
+COMMANDS: Final = tuple(name for names in _SECTIONS.values() for name in names)
+"""The names of the commands that the prompt accepts, apart from the built-in ones."""
 
 
 class Prompt:
@@ -171,8 +180,7 @@ class Prompt:
     def completions(self, before: Sequence[str], text: str) -> list[str]:
         """Return the commands, options or znode paths that start with ``text`` and may follow the words ``before``."""
         if not before or before == ["help"]:
-            names = (*self._commands.commands, *BUILTIN_COMMANDS)
-            return [f"{name} " for name in names if name.startswith(text) and name not in SHELL_ONLY]
+            return [f"{name} " for name in (*COMMANDS, *BUILTIN_COMMANDS) if name.startswith(text)]
         if text.startswith("-"):
             command = self._commands.commands.get(ALIASES.get(before[0], before[0]))
             options = [] if command is None else [name for option in command.params for name in option.opts]
@@ -189,8 +197,7 @@ class _PromptCommands(Root):
     def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
         """Return the names of the commands by the title of their help section."""
         del ctx
-        shown = {title: [name for name in names if name not in SHELL_ONLY] for title, names in SECTIONS.items()}
-        return shown | {"This session": ("login", "whoami", "sync")}
+        return _SECTIONS
 
 
 def _set_umask(ctx: typer.Context) -> None:

@@ -294,7 +294,7 @@ def reporting_request_errors(options: ConnectionOptions, path: str | None = None
             with unwrap_exception_group():
                 yield
         except ConnectFailed as error:
-            exit_with(ClientExit.NO_SERVER, f"no server answers at {options.label}: {error}")
+            exit_with(ClientExit.NO_SERVER, f"cannot connect to {options.label}: {error}")
         except ParentMissing:
             exit_with(ClientExit.NO_ZNODE, f"the parent of {path} does not exist; --parents creates it")
         except Refusal as refusal:
