@@ -20,9 +20,9 @@ from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
 from tests.client.test_process_faults import Interrupt, trace_lines
 from trioquorum.client import blocking, connect, connector
 from trioquorum.client.core import Core, Request, nothing
-from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.link import RECEIVE_BYTES_MAX
 from trioquorum.errors import Code, RequestFailed
+from trioquorum.runtime.direct_stream import DirectStream
 from trioquorum.testing import ZooKeeper
 from trioquorum.wire.client import encode_connect_response, event_frame, frame
 from trioquorum.wire.records import ConnectResponse, DataResponse, EventType, Op

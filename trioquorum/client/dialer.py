@@ -15,13 +15,13 @@ from anyio.abc import ByteStream, SocketAttribute
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
-from trioquorum.client.direct_stream import DirectStream, direct_io
 from trioquorum.client.dns_srv import SrvName
 from trioquorum.client.link import Link
 from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
 from trioquorum.client.servers import Server
 from trioquorum.client.session_view import SessionView
 from trioquorum.errors import LinkClosed, name_cause
+from trioquorum.runtime.direct_stream import DirectStream, direct_io
 
 RECONNECT_DELAY_MS_MIN = 50  # delay after every server was tried once; doubles
 RECONNECT_DELAY_MS_MAX = 1_000

@@ -11,12 +11,12 @@ import anyio.lowlevel
 from anyio.abc import ByteStream
 
 from trioquorum.client.core import Request, State, noop_wake
-from trioquorum.client.direct_stream import DirectStream
 from trioquorum.client.lease_keeper import is_commit, is_renewed
 from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
 from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.runtime.direct_stream import DirectStream
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.renewal import decode_renewal
 

@@ -63,7 +63,7 @@ class QueueIndex:
 
     def first_unclaimed(self, count: int) -> list[str]:
         """Return the names of the next entries to take, at most ``count``."""
-        found = {}
+        found: dict[str, tuple[int, int, str]] = {}
         while self._heap and len(found) < count:
             *_, name = key = heapq.heappop(self._heap)
             if name in self._entries and name not in self._claimed:

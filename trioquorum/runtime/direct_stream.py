@@ -3,6 +3,9 @@
 For each reply, anyio registers and unregisters the socket on asyncio, and makes a failing ``recv`` on Trio. It also
 cannot send without suspending, so each request would wake a task. anyio still opens and closes the connection, and does
 all I/O for TLS, for custom streams, and for asyncio on Windows, whose default loop does not report readiness.
+
+Without this module, a single asyncio task is slower than with aiozk (``bench/clients.py``). On asyncio it relies on
+anyio's transport not reading by itself; ``tests/client/test_direct_io.py`` checks that with the supported versions.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from trioquorum.portable import ASYNCIO_LACKS_READINESS
 from trioquorum.runtime.loops import on_trio
 
 if TYPE_CHECKING:
-    import asyncio  # noqa: TID251 - the client also runs on asyncio
+    import asyncio
 
 
 class DirectStream(ABC):
