@@ -10,7 +10,7 @@
 Each client runs the async client in a separate thread, and has every call and recipe under the same name and with the
 same arguments. Any thread may use it. ``threads.py`` has the machinery.
 
-Watchers and other callbacks run in a second thread, one after another. So they may block and make calls themselves,
+Watchers run one after another in a second thread, and state listeners in a third. So they may block and make calls,
 while the first thread keeps the session alive.
 
 A thread cannot be cancelled. Where the async client would cancel a block because its lock is lost, a block here
