@@ -168,3 +168,75 @@ def test_an_unattributed_job_delays_a_release_only_if_it_began_later_and_not_for
                 finish()
 
     asyncio.run(main())
+
+
+def lose(way, holder, handle, server):
+    """Make ``handle`` lost in the given way, and wait until its client knows."""
+    session = holder._client.shared_session
+    if "lapsed" in way:
+        holder._shared.call(lambda: session.lease.lose_holds("the lease has lapsed"))
+    if "deleted" in way:
+        Context().run(holder.delete, handle.path)
+    elif "expired" in way:
+        server.expire(holder.session)
+    wait_until("the loss is known", lambda: way == "lapsed" or (handle._hold.gone and holder.state.connected))
+
+
+LOSSES = ["lapsed", "deleted", "expired", "lapsed, then deleted", "lapsed, then expired"]
+
+
+@realtime
+@pytest.mark.parametrize("way", LOSSES)
+@pytest.mark.parametrize("is_block", [True, False], ids=["with", "acquire"])
+def test_what_a_loss_affects(is_block, way, server, client, path):
+    def fails(target):
+        try:
+            target.exists(path)
+        except SessionExpiredError:
+            return True
+        return False
+
+    with blocking.Client(server.hosts) as holder:
+        lock = blocking.Lock(holder, path)
+        lose(way, holder, lock.__enter__() if is_block else lock.acquire(), server)
+        assert (fails(holder), fails(client)) == (is_block or way != "lapsed", is_block)
+        with pytest.raises(SessionExpiredError):
+            lock.__exit__(None, None, None) if is_block else lock.release()
+        assert not fails(holder)
+
+
+@realtime
+@pytest.mark.parametrize("way", LOSSES)
+def test_a_holder_that_releases_only_if_acquired_blocks_nobody_after_a_loss(way, server, client, path):
+    with blocking.Client(server.hosts) as holder:
+        lock = blocking.Lock(holder, path, timeout=SOON_S)
+        lose(way, holder, lock.acquire(), server)
+        assert not lock.is_acquired
+        for later in (blocking.Lock(client, path, timeout=SOON_S), lock):
+            later.acquire()
+            assert (later.is_acquired, later.release()) == (True, True)
+
+
+@realtime
+@pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync], ids=["asyncio", "anyio"])
+def test_jobs_that_start_after_the_block_do_not_keep_its_lock(to_thread, server, client, path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "CLOSE_TIMEOUT_MS", 20)
+    started, first, later = threading.Event(), threading.Event(), threading.Event()
+
+    async def background():
+        running = asyncio.create_task(to_thread(lambda: (started.set(), first.wait(SOON_S))))
+        await until(lambda: handles[0]._hold.ended)
+        await asyncio.gather(running, to_thread(lambda: (first.set(), later.wait(2 * SOON_S))))
+
+    async def main():
+        async with connect_tcp(server.hosts) as holder:
+            async with recipes.Lock(holder, path) as handle:
+                handles.append(handle)
+                task = asyncio.create_task(background())
+                await until(started.is_set)
+            await until(lambda: not client.exists(handle.path))
+            later.set()
+            await task
+
+    handles = []
+    asyncio.run(main())

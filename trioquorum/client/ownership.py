@@ -1,7 +1,8 @@
 """The rule of lock ownership: which claim a ``release`` or the end of a block ends. Pure.
 
 1. Each attempt to acquire a lock object is one *claim*. It is recorded in the ``contextvars`` context that makes or
-   submits it. Copies of a context inherit its record, and each ``ThreadPoolExecutor`` job starts without one.
+   submits it. Copies of a context inherit its record. Each ``ThreadPoolExecutor`` job and each callback of the blocking
+   client starts without one.
 2. The end of a block and ``release(handle)`` end their own claim. After an early release, the end of a block ends the
    ``acquire`` that has replaced its claim.
 3. A plain ``release()`` acts for the party that made the latest attempt in the caller's record, or else in its

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.ownership import Claim, Phase, find_replacement, to_exit, to_release
@@ -23,6 +23,11 @@ class Tenure(Protocol):
 
 
 W = TypeVar("W", bound=Tenure)
+
+
+def handles_in(value: Any) -> list[LockHandle]:
+    """Return the handles in the value of a block or an ``acquire``, which is a mapping for a ``MultiLock``."""
+    return list(value.values()) if isinstance(value, Mapping) else [value]
 
 
 class SharedLock(Generic[W]):
@@ -97,10 +102,9 @@ class Claims(Generic[W]):
         return None if claim is None else held.get(claim)
 
     def _find_claim(self, handle: object) -> Claim | None:
-        first = next(iter(handle.values()), False) if isinstance(handle, Mapping) else handle
-        if first is False:  # The result of a failed ``acquire(blocking=False)``
+        if handle is False or not (handles := handles_in(handle)):  # False is the result of a failed attempt.
             return None
-        if not isinstance(first, LockHandle):
+        if not isinstance(first := handles[0], LockHandle):
             raise TypeError(f"release() takes the value that acquire() returned, not {handle!r}")
         if first._hold is None or first._hold.claim is None or first._hold.claim[0] is not self:
             raise ValueError(f"{handle!r} was not returned by acquire() or a with block of this lock object")

@@ -16,7 +16,7 @@ import anyio
 from trioquorum.client.client import Client
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.ownership import Claim
-from trioquorum.client.recipes.claims import Claims, SharedLock
+from trioquorum.client.recipes.claims import Claims, SharedLock, handles_in
 from trioquorum.client.recipes.handles import HandleScope, LockHandle, held_handles
 from trioquorum.client.recipes.worker_threads import UnattributedJobs, track_executor_calls
 from trioquorum.client.record import current_scopes, own_paths, reset_record
@@ -47,13 +47,13 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
         return self._hold(data or self._identifier, self._timeout if timeout is None else timeout)
 
     async def __aenter__(self) -> V:
-        claim, outer = self._claims.begin(is_block=True), len(held_handles())
+        claim = self._claims.begin(is_block=True)
         try:
             value = await (manager := self.held()).__aenter__()
         except BaseException:
             self._claims.end(claim)
             raise
-        self._claims.hold(_Block(claim, manager, held_handles()[outer:]))
+        self._claims.hold(_Block(claim, manager, handles_in(value)))
         return value
 
     async def __aexit__(
