@@ -8,6 +8,12 @@ x-peer: &peer
   read_only: true
   restart: on-failure
   stop_grace_period: 10s
+  healthcheck: # A peer is healthy while it serves, which requires a quorum.
+    test: zkServer.sh status
+    interval: 10s
+    timeout: 10s
+    retries: 3
+    start_period: 30s
 
 x-servers: &servers >-
   server.1=zoo1:2888:3888;2181

@@ -33,7 +33,12 @@ spec:
   template:
     metadata: {labels: {app: zookeeper}}
     spec:
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      # The two security contexts meet the "restricted" Pod Security level.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -58,7 +63,10 @@ spec:
             - {name: client, containerPort: 2181}
             - {name: quorum, containerPort: 2888}
             - {name: election, containerPort: 3888}
-          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           # Asks this server alone; `trioquorum status` would ask all, for a second of a core each time.
           readinessProbe:
             exec: {command: ["python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:8080/ready')"]}

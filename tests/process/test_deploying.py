@@ -115,6 +115,35 @@ def test_entrypoint_reports_unwritable_data_dir():
     assert done.stderr.startswith(f"entrypoint: user 1000 may not write to {folder}/data; give it to that user")
 
 
+def run_entrypoint_without_server(folder, **variables):
+    """Run the entry point with a ``trioquorum`` command that exits at once."""
+    (folder / "bin").mkdir()
+    (folder / "bin/trioquorum").symlink_to(shutil.which("true"))
+    variables = environment(folder, **variables) | {"PATH": f"{folder}/bin:{os.environ['PATH']}"}
+    return subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, timeout=30, check=False)
+
+
+@pytest.mark.parametrize(("variables", "interval"), [({}, 1), ({"ZOO_AUTOPURGE_PURGEINTERVAL": 0}, 0)])
+def test_entrypoint_enables_purging_unless_it_is_turned_off(tmp_path, variables, interval):
+    run_entrypoint_without_server(tmp_path, **variables)
+    assert f"autopurge.purgeInterval={interval}" in (tmp_path / "data/zoo.cfg").read_text().splitlines()
+
+
+@pytest.mark.parametrize("name", ["ZOO_DATA_DIR", "ZOO_DATA_LOG_DIR"])
+def test_entrypoint_creates_a_missing_directory(tmp_path, name):
+    done = run_entrypoint_without_server(tmp_path, **{name: tmp_path / "volume/below"})
+    assert (done.returncode, done.stderr) == (0, "")
+    assert (tmp_path / "volume/below").is_dir()
+
+
+@pytest.mark.parametrize("name", ["ZOO_DATA_DIR", "ZOO_DATA_LOG_DIR"])
+def test_entrypoint_names_a_directory_that_it_cannot_create(tmp_path, name):
+    (tmp_path / "file").touch()
+    done = run_entrypoint_without_server(tmp_path, **{name: tmp_path / "file"})
+    assert done.returncode == 2
+    assert str(tmp_path / "file") in done.stderr
+
+
 def test_entrypoint_runs_given_command():
     done = subprocess.run([ENTRYPOINT, "echo", "here"], capture_output=True, check=True)
     assert done.stdout == b"here\n"
@@ -178,6 +207,14 @@ def test_systemd_units_pass_verification(tmp_path):
     words = ["systemd-analyze", "verify", "--man=no", *map(str, copies)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.parametrize("unit", ["trioquorum.service", "trioquorum-backup.service"])
+def test_systemd_unit_has_an_exposure_below_three(unit):
+    words = ["systemd-analyze", "security", "--offline=true", "--threshold=29", UNITS / unit]  # in tenths
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.slow
