@@ -16,18 +16,20 @@ jobs:
     runs-on: ubuntu-latest
     container:
       image: debian:12
-      options: --privileged --init # The fault tests create network namespaces.
+      # The fault tests create network namespaces, and the container campaign creates control groups.
+      options: --privileged --init --cgroupns host
     timeout-minutes: 350
     strategy:
       fail-fast: false
       matrix:
-        campaign: [lint, seeds, schedules, tests, mutation, upstream, zookeeper-3.10, soak]
+        campaign: [lint, seeds, schedules, tests, mutation, upstream, zookeeper-3.10, soak, containers]
     steps:
       - run: apt-get update -qq && apt-get install -y -qq git ca-certificates
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # The upgrade tests run earlier commits.
       - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2 # for ops/newest and the container campaign
       - run: .ci/install
       - run: ops/nightly ${{ matrix.campaign }}
       - if: always()

@@ -1,8 +1,12 @@
-"""The container image, the Kubernetes manifest and the systemd unit keep the promises of ``deploying.md``."""
+"""Static checks of the container files and the systemd units. ``tests.interop.containers`` runs them every night."""
 
 import re
 import tomllib
 from pathlib import Path
+
+import pytest
+
+from tests.interop.containers.manifests import read_manifests
 
 ROOT = Path(__file__).parents[2]
 
@@ -21,3 +25,38 @@ def test_kubernetes_does_not_pull_the_image_from_a_public_registry():
 def test_systemd_never_stops_restarting_the_server():
     unit_section = (ROOT / "ops/systemd/trioquorum.service").read_text().partition("[Service]")[0]
     assert "StartLimitIntervalSec=0" in unit_section.splitlines()
+
+
+def test_build_context_excludes_the_history_and_everything_that_git_ignores():
+    excluded = set((ROOT / ".dockerignore").read_text().splitlines())
+    ignored = {f"**/{pattern.rstrip('/')}" for pattern in (ROOT / ".gitignore").read_text().split()}
+    assert ignored | {".git"} <= excluded
+
+
+def test_image_build_copies_every_file_that_pyproject_names():
+    lines = re.findall(r"^COPY (.*) /source\S*$", (ROOT / "ops/container/Containerfile").read_text(), re.MULTILINE)
+    copied = " ".join(lines).split()
+    assert [source for source in copied if not (ROOT / source).exists()] == []
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    hatch = pyproject["tool"]["hatch"]
+    wheel = hatch["build"]["targets"]["wheel"]
+    hooks = [section["hooks"]["custom"]["path"] for section in (hatch["metadata"], wheel)]
+    needed = [*hooks, *wheel["packages"], *pyproject["project"]["license-files"]]
+    assert [path for path in needed if not any(map(Path(path).is_relative_to, copied))] == []
+
+
+def test_every_compose_service_has_the_health_check():
+    shared, _, services = (ROOT / "ops/container/compose.yaml").read_text().partition("\nservices:\n")
+    assert re.search(r"^  healthcheck:.*\n    test: zkServer.sh status$", shared, re.MULTILINE)
+    assert re.findall(r"^  \w+:\n(.*)", services, re.MULTILINE) == ["    <<: *peer"] * 3
+
+
+@pytest.mark.parametrize("manifest", read_manifests(), ids=lambda manifest: manifest.name)
+def test_manifest_has_the_settings_of_the_restricted_pod_security_level(manifest):
+    required = (
+        "runAsNonRoot: true",
+        "seccompProfile: {type: RuntimeDefault}",
+        "allowPrivilegeEscalation: false",
+        "capabilities: {drop: [ALL]}",
+    )
+    assert [setting for setting in required if setting not in manifest.text] == []
