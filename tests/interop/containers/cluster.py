@@ -12,6 +12,7 @@ from tests.interop.containers.sandbox import HOST_ADDRESS, replace_file
 PACKAGES = ("kubernetes-server=1.34", "kubernetes-node=1.34", "kubernetes-client=1.34", "etcd", "coredns")
 NODE = "node"
 POD_NETWORK = "10.244.0.0/24"
+SERVICE_NETWORK = "10.96.0.0/24"
 DNS_ADDRESS = "192.0.2.53"
 PAUSE_IMAGE = "localhost/pause:latest"
 
@@ -79,7 +80,7 @@ class Cluster:
             f"--bind-address={HOST_ADDRESS}",
             f"--cert-dir={scratch}",
             f"--token-auth-file={scratch / 'tokens.csv'}",
-            "--service-cluster-ip-range=10.96.0.0/24",
+            f"--service-cluster-ip-range={SERVICE_NETWORK}",
             "--service-account-issuer=campaign",
             f"--service-account-key-file={key}",
             f"--service-account-signing-key-file={key}",
@@ -97,6 +98,8 @@ class Cluster:
         run("hostname", NODE)
         self._start_containerd()
         self._start_kubelet()
+        # Without any route, a connection to a Service would fail before kube-proxy's rules could redirect it.
+        run("ip", "route", "add", SERVICE_NETWORK, "dev", "lo", "src", HOST_ADDRESS)
         leave_machine_alone = ("--conntrack-max-per-core=0", "--oom-score-adj=0")
         self._start_client("kube-proxy", f"--cluster-cidr={POD_NETWORK}", *leave_machine_alone)
         # Answers are cached for 30 s, as in many clusters, so a replaced pod's old address lingers.
