@@ -30,19 +30,22 @@ if TYPE_CHECKING:
 
 LEADER_TIMEOUT_S: Final = 30.0
 
+Source = Annotated[
+    str | None,
+    typer.Option(
+        "--ensemble",
+        "-E",
+        metavar="HOSTS|FILE",
+        help="A connect string (host:port,host:port), a peers.toml or a zoo.cfg; also spelled --hosts, --peers or "
+        f"--config [default: ${ENSEMBLE_VARIABLE} or ${HOSTS_VARIABLE}; required without --data-dir].",
+    ),
+]
+"""The ensemble option of ``backup``, which has no default address."""
+
 
 def backup(
     folder: Annotated[Path, typer.Argument(help="The directory to create. If it exists, it must be empty.")],
-    ensemble: Annotated[
-        str | None,
-        typer.Option(
-            "--ensemble",
-            "-E",
-            metavar="HOSTS|FILE",
-            help="A connect string (host:port,host:port), a peers.toml or a zoo.cfg; also spelled --hosts, --peers or "
-            f"--config [default: ${ENSEMBLE_VARIABLE} or ${HOSTS_VARIABLE}; required without --data-dir].",
-        ),
-    ] = None,
+    ensemble: Source = None,
     peers: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     config: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     hosts: Annotated[str | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
