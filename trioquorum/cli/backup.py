@@ -85,12 +85,8 @@ def backup(
 
     with reporting_errors():
         options = ConnectionOptions(ensemble=ensemble, hosts=hosts, peers=peers, config=config)
-        if data_dir is None:
-            options = INHERIT_OPTIONS.get()(options)
-        hosts, file = (None, None) if data_dir is not None and not options.is_explicit else options.names()
-        if sum(given is not None for given in (hosts, file, data_dir)) != 1:
-            spellings = "--ensemble (or --peers, --config, --hosts)"
-            raise ConfigError(f"specify the backup source with one of {spellings} and --data-dir")
+        options = INHERIT_OPTIONS.get()(options) if data_dir is None else options
+        hosts, file = _name_source(options, data_dir)
         if log_dir is not None and data_dir is None:
             raise ConfigError("--log-dir needs --data-dir")
         server = None if file is None else _server(file)
@@ -115,6 +111,19 @@ def backup(
         print_json(manifest)
     else:
         _print_backup(folder, manifest)
+
+
+def _name_source(options: ConnectionOptions, data_dir: Path | None) -> tuple[str | None, Path | None]:
+    """Return the connect string and the file that name the ensemble. With ``data_dir``, both are None.
+
+    Raises:
+        ConfigError: the options name no source, or more than one.
+    """
+    hosts, file = (None, None) if data_dir is not None and not options.is_explicit else options.names()
+    if sum(given is not None for given in (hosts, file, data_dir)) != 1:
+        spellings = "--ensemble (or --peers, --config, --hosts)"
+        raise ConfigError(f"specify the backup source with one of {spellings} and --data-dir")
+    return hosts, file
 
 
 def _print_backup(folder: Path, manifest: "Manifest") -> None:

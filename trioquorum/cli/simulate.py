@@ -35,6 +35,7 @@ LIVE_ONLY_OPTIONS: Final = ("load", "base_port")
 COMMON_OPTIONS: Final = ("live", "seed", "peers")
 """Options that only ``--live`` takes, and options that both modes take. Others are rejected instead of ignored."""
 
+Minutes = Annotated[float | None, typer.Option(help="Virtual minutes under faults [default: drawn from the seed].")]
 Keep = Annotated[
     str | None, typer.Option(help="Keep only these faults of the plan: comma-separated numbers, or - for none.")
 ]
@@ -56,9 +57,7 @@ def simulate(
     faults: Annotated[
         str, typer.Option(help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds.")
     ] = "all",
-    minutes: Annotated[
-        float | None, typer.Option(help="Virtual minutes under faults [default: drawn from the seed].")
-    ] = None,
+    minutes: Minutes = None,
     workloads: Annotated[str | None, typer.Option(help="Comma-separated workloads [default: from the seed].")] = None,
     keep: Keep = None,
     trace: TraceOption = False,
