@@ -348,6 +348,11 @@ def served_empty():
     return run(0, scenario)
 
 
+def copied_while_running():
+    """The files were copied in name order, so ``origin`` is newer than the log."""
+    return disk_states()["behind"].files | {"origin": disk_states()["current"].files["origin"]}
+
+
 def damaged_log():
     return damaged()[0]
 
@@ -419,6 +424,9 @@ WAITING = {
         3 * (state("newest log lost"),),
         {"put back": {3: put_back}, "recover": {3: recover}},
         losing=("recover",),
+    ),
+    "copied while running": Waiting(
+        Remedy.RECOVER_BEST_REPLICA, 3 * (copied_while_running,), {"recover": {3: recover}}, losing=("recover",)
     ),
     "untrusted": Waiting(
         events.DataUntrusted,
