@@ -20,9 +20,12 @@ pytestmark = [
 ]
 
 PATHS = ("/before", "/zürich", "/東京", "/after")
+MORE_CHARSETS = ("ISO-8859-1", "windows-1252", "GBK", "EUC-JP", "windows-31j", "KOI8-R")
 
 
-@pytest.fixture(scope="module", params=["US-ASCII", pytest.param("ISO-8859-1", marks=pytest.mark.nightly)])
+@pytest.fixture(
+    scope="module", params=["US-ASCII", *(pytest.param(name, marks=pytest.mark.nightly) for name in MORE_CHARSETS)]
+)
 def files(request, tmp_path_factory):
     """Return the files of a ZooKeeper server. Its restart adds an exact snapshot, with the non-ASCII paths."""
     folder, (port,) = tmp_path_factory.mktemp("java"), free_ports(1)
@@ -35,7 +38,7 @@ def files(request, tmp_path_factory):
             client = KazooClient(f"127.0.0.1:{port}")
             client.start(30)
             for path in paths:
-                client.create(path)
+                client.create(path, path.encode() * 2000 * (path == "/東京"))
             client.stop()
             client.close()
         finally:

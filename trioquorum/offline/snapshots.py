@@ -9,9 +9,10 @@ import msgspec
 
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.offline.json_format import Json, describe_node, is_below, is_same_session
+from trioquorum.storage.charsets import matches_in_any_charset
 from trioquorum.storage.compression import unpacker
 from trioquorum.storage.snapshot_files import SNAPSHOT, name_mismatch, parse_file_zxid
-from trioquorum.storage.snapshot_format import SnapshotDigest, SnapshotParser, has_portable_digest
+from trioquorum.storage.snapshot_format import SnapshotDigest, SnapshotParser
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import Node, data_length, mzxid_of, pzxid_of
 from trioquorum.wire.zxid import hexadecimal
@@ -75,7 +76,7 @@ def _load(file: Path, read: Callable[[int], object]) -> tuple[DataTree, Snapshot
         if mismatch := name_mismatch(file.name, parser):
             raise CorruptSnapshot(mismatch)
         stored = parser.digest
-        if stored and stored.zxid == tree.last_zxid and stored.digest != tree.digest and has_portable_digest(tree):
+        if stored is not None and stored.zxid == tree.last_zxid and not matches_in_any_charset(tree, stored.digest):
             raise CorruptSnapshot(f"digest mismatch: stored {stored.digest:#x}, computed {tree.digest:#x}")
     except CorruptSnapshot as error:
         raise CorruptSnapshot(f"{file}: {error}") from None

@@ -20,7 +20,8 @@ from typing import Final
 from trioquorum.events import DigestMismatch, Events
 from trioquorum.invariants import broken
 from trioquorum.limits import Limits
-from trioquorum.storage.snapshot_format import SnapshotDigest, has_portable_digest
+from trioquorum.storage.charsets import has_portable_digest, matches_in_any_charset
+from trioquorum.storage.snapshot_format import SnapshotDigest
 from trioquorum.tree.apply import Applied, LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
@@ -39,7 +40,7 @@ class DigestCheck:
 
     ``diverged`` is true after a mismatch that shows the tree to be wrong, until the tree is replaced, and
     ``on_diverged`` is called then. A logged digest does not show that while the tree has a non-ASCII path, because
-    ZooKeeper hashes paths in its JVM's default charset.
+    ZooKeeper hashes paths in its JVM's default charset. A snapshot's digest must match in one of the known charsets.
     """
 
     def __init__(self, events: Events) -> None:
@@ -110,6 +111,8 @@ class DigestCheck:
             self.exact = True
             if tree.last_zxid == awaited.zxid and tree.keeps_digest:
                 self._compare(tree, awaited.digest)
+                if not self.diverged and not matches_in_any_charset(tree, awaited.digest):
+                    self._diverge()
 
     def _compare(self, tree: DataTree, expected: int) -> None:
         """Compare the tree's digest with ``expected``. A fuzzy tree may differ; the first match proves it exact."""

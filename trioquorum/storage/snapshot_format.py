@@ -418,11 +418,3 @@ def _clamp_zxids(stat: bytes, zxid_max: int) -> bytes:
     for at in _ZXIDS:
         fields[at] = min(fields[at], zxid_max)
     return PERSISTED.pack(*fields)
-
-
-def has_portable_digest(tree: DataTree) -> bool:
-    """Return True if every server computes the same digest for ``tree``, so that a mismatch shows a difference.
-
-    ZooKeeper hashes paths in its JVM's default charset (ZOOKEEPER-3915), which is unknown here.
-    """
-    return all(map(str.isascii, tree.nodes))

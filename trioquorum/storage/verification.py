@@ -13,11 +13,11 @@ import trio
 
 from trioquorum.errors import Code, CorruptLog, CorruptSnapshot, PeerProtocolError
 from trioquorum.storage.advice import Diagnosis, Remedy
+from trioquorum.storage.charsets import has_portable_digest
 from trioquorum.storage.disk import Disk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
 from trioquorum.storage.snapshot_files import LOG, LoadedSnapshot, sorted_by_zxid
-from trioquorum.storage.snapshot_format import has_portable_digest
 from trioquorum.storage.txn_log import FileReader, Record, TxnLog, end_of_data, find_record
 from trioquorum.tree.apply import Applied
 from trioquorum.tree.digest import VERSION
