@@ -8,14 +8,13 @@ import random
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from pathlib import Path
 
 import trio
 from msgspec.structs import replace
 
 from trioquorum.client import RequestFailed, connect
 from trioquorum.client.recipes import Election
-from trioquorum.embedding.cluster import instance_config
+from trioquorum.embedding.cluster import cluster
 from trioquorum.embedding.instance import Instance
 from trioquorum.embedding.supervisor import explain_failure, supervise
 from trioquorum.errors import ConnectFailed, DiskFailed, LinkClosed
@@ -87,7 +86,7 @@ class Process:
         self.server_scope, self.client_scope = trio.CancelScope(), trio.CancelScope()
         self.ended = trio.Event()
         self._witness = deployment.witness
-        config = instance_config(address(host), map(address, members), Path(f"/data-{host}"), **options)
+        config = cluster(address(host), map(address, members), f"/data-{host}", **options)._config
         server = replace(config.server, client_addresses=(Address("memory", host, 2181),))
         self._config = replace(config, server=server, gateway=Address("memory", host, 2182))
         rng, disk = random.Random(deployment.rng.random()), deployment.disks[host]

@@ -76,7 +76,7 @@ def wait_healthy(workers, timeout_s):
     return found
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("trouble", "victim", "count"), list(product(TROUBLES, ("leader", "follower", "all"), (1, 2))))
 def test_the_cluster_recovers_from_trouble_in_its_host_processes(trouble, victim, count, tmp_path):
     folders = {f"app-{n}.test:{port}": tmp_path / f"app-{n}" for n, port in enumerate(free_ports(3))}

@@ -91,13 +91,19 @@ def cluster(
         require_sync(on_state, "on_state")
     if not os.fspath(data_dir):
         raise ConfigError("data_dir is empty; pass the path of a directory that persists across restarts")
-    config = instance_config(
-        me,
-        members,
-        Path(data_dir).absolute(),
+    if secret is not None and not secret:
+        raise ConfigError("the secret is empty; use a long random string, or None for no authentication")
+    own, listed = format_member(parse_member(me)), sort_members(format_member(parse_member(each)) for each in members)
+    if len(set(listed)) < len(listed):
+        raise ConfigError("an address occurs twice in members; each instance needs its own")
+    if not 0 < len(listed) <= MEMBERS_MAX:
+        raise ConfigError(f"members has {len(listed)} addresses; list 1 to {MEMBERS_MAX}, usually three or five")
+    config = InstanceConfig(
+        me=own,
+        members=listed,
+        server=_server_config(listed, Path(data_dir).absolute(), secret, session_timeout_ms, settings or {}),
         secret=secret,
         session_timeout_ms=session_timeout_ms,
-        settings=settings,
         found_with_all=found_with_all,
     )
     return Cluster(config, on_state)
@@ -213,38 +219,6 @@ class Cluster:
         finally:
             await call(host.stop)  # noqa: ASYNC102 - shielded; the handover has a timeout
             self._host = host if host.failure else None
-
-
-def instance_config(
-    me: str,
-    members: Iterable[str],
-    folder: Path,
-    *,
-    secret: str | None = None,
-    session_timeout_ms: int = SESSION_TIMEOUT_MS,
-    settings: Mapping[str, Any] | None = None,
-    found_with_all: bool = False,
-) -> InstanceConfig:
-    """Validate the arguments of ``cluster``, and derive the configuration of the instance.
-
-    Raises:
-        ConfigError: an address or a setting is invalid.
-    """
-    if secret is not None and not secret:
-        raise ConfigError("the secret is empty; use a long random string, or None for no authentication")
-    own, listed = format_member(parse_member(me)), sort_members(format_member(parse_member(each)) for each in members)
-    if len(set(listed)) < len(listed):
-        raise ConfigError("an address occurs twice in members; each instance needs its own")
-    if not 0 < len(listed) <= MEMBERS_MAX:
-        raise ConfigError(f"members has {len(listed)} addresses; list 1 to {MEMBERS_MAX}, usually three or five")
-    return InstanceConfig(
-        me=own,
-        members=listed,
-        server=_server_config(listed, folder, secret, session_timeout_ms, settings or {}),
-        secret=secret,
-        session_timeout_ms=session_timeout_ms,
-        found_with_all=found_with_all,
-    )
 
 
 def _server_config(

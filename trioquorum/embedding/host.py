@@ -136,8 +136,9 @@ class InstanceHost:
             report_started()
 
         self._source = holder = HolderMonitor(self._config, self._env.transports["tcp"], self._events, on_update)
-        await trio.lowlevel.checkpoint()
-        while not _try_lock(fd):
+        while True:
+            with suppress(BlockingIOError):
+                return lock_file(fd)
             retry_at = trio.current_time() + LOCK_RETRY_DELAY_S
             await holder.follow()
             await trio.sleep_until(retry_at)
@@ -174,11 +175,3 @@ class InstanceHost:
                 except OSError as error:
                     return explain_failure(error, self._folder)
         return ""
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        lock_file(fd)
-    except BlockingIOError:
-        return False
-    return True

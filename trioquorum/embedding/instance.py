@@ -24,6 +24,7 @@ import errno
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, aclosing, contextmanager
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -76,6 +77,7 @@ _NO_REMOTE_SESSIONS: Final = (
 _NAT_ADVICE: Final = ' (behind NAT, pass settings={"quorum_listen_on_all_ips": True})'
 _REFUSED: Final = {"leader": ("write",), "follower": (), "looking": ("vote", "lead", "follow")}
 """The actions whose refusal by a peer in each role can prevent writes."""
+_REPORTED_EVENTS: Final = (event_types.MembershipChanged, event_types.Refusal, event_types.MemoryAvailable)
 _WAKING_EVENTS: Final = (event_types.LinkUp, event_types.LinkDown, event_types.LearnerSynced, event_types.LearnerLeft)
 
 
@@ -340,8 +342,8 @@ class Instance:
             self._env,
             transports=self._env.transports.extended(**{QUORUM: self._port, ELECTION: self._port}),
             leadership=Leadership(),
-            on_members=peer.set_members,
-            on_service=peer.set_service,
+            on_members=partial(setattr, peer, "members"),
+            on_service=partial(setattr, peer, "service"),
             may_found=lambda: self._plan.may_lead_empty,
         )
         events = Events()
@@ -418,12 +420,6 @@ class _Peer:
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
 
-    def set_members(self, members: Members) -> None:
-        self.members = members
-
-    def set_service(self, service: LeaderService) -> None:
-        self.service = service
-
     async def run(self, config: ServerConfig, events: Events, env: Surroundings) -> None:
         with self._scope:
             await serve_with_handover(config, events, env)
@@ -452,7 +448,5 @@ class _Peer:
                 self.role, self.leader_id = "leader" if event.role == "leader" else "follower", event.leader
                 self.cluster_id = 0 if self.members is None else self.members.cluster_id
             case _:
-                return isinstance(
-                    event, event_types.MembershipChanged | event_types.Refusal | event_types.MemoryAvailable
-                )
+                return isinstance(event, _REPORTED_EVENTS)
         return True

@@ -262,7 +262,8 @@ def _founding_obstacle(own: Report, answers: Answers, sightings: Answers, *, req
     lacking = [each for each in own.wanted if each != own.address and not _has_list(answers.get(each), own)]
     if objecting := [each for each in lacking if answers.get(each) is not NoReport.UNREACHABLE]:
         return f"no cluster is founded while {_why(objecting, answers)}"
-    if unknown := [each for each in lacking if each in sightings and not _is_cofounder(sightings[each], own)]:
+    cofounders = {each.address for each in reports(sightings) if each.wanted == own.wanted and not each.has_data}
+    if unknown := [each for each in lacking if each in sightings and each not in cofounders]:
         reasons = "; ".join(f"{each} is unreachable and may have data, as it was running earlier" for each in unknown)
         return f"no cluster is founded while {reasons}"
     if not _is_majority(len(own.wanted) - len(lacking), own.wanted):
@@ -293,11 +294,10 @@ def plan_resize(own: Report, answers: Answers, synced: Mapping[str, int]) -> Res
     target = min(requested, key=lambda each: each not in agreed)
     if reason := _resize_obstacle(roster, target, wishes, answers, synced, is_agreed=target in agreed):
         return Resize(target=target, waiting_for=reason)
-    ids = {**synced, **{address: sid for sid, address in roster.seats}}
-    seats = tuple(sorted((ids[address], address) for address in target))
-    if own.pending is not None or len(dict(seats)) < len(seats) or _reassigns_id(roster, seats):
+    ids = {each: synced[each] for each in target if each in synced} | {address: sid for sid, address in roster.seats}
+    if own.pending is not None or len(set(ids.values())) < len(ids):  # A newcomer must not have another member's id.
         return Resize(target=target, waiting_for="the previous change is still in progress")
-    return Resize(target=target, seats=seats)
+    return Resize(target=target, seats=tuple(sorted((ids[address], address) for address in target)))
 
 
 def _agreed_lists(roster: Roster, votes: Counter[Members], wishes: Wishes, answers: Answers) -> list[Members]:
@@ -389,12 +389,6 @@ _MISMATCHES: Final = (NoReport.OTHER_SECRET, NoReport.OTHER_INSTANCE, NoReport.O
 _OLD: Final = (NoReport.OLD_SAME_LIST, NoReport.OLD_OTHER_LIST)
 
 
-def _reassigns_id(roster: Roster, seats: Seats) -> bool:
-    """Return whether ``seats`` give a server id to another address than ``roster`` does."""
-    before = dict(roster.seats)
-    return any(before.get(sid, address) != address for sid, address in seats)
-
-
 def _majority_cluster_id(own: Report, answers: Answers) -> int:
     """Return the cluster id that a majority of the listed members report, or 0."""
     ids = Counter(each.cluster_id for each in reports(answers) if each.address in own.wanted)
@@ -407,10 +401,6 @@ def _is_foreign(own: Report, other: Report) -> bool:
 
 def _has_list(answer: Report | NoReport | None, own: Report) -> bool:
     return isinstance(answer, Report) and answer.wanted == own.wanted
-
-
-def _is_cofounder(answer: Report | NoReport, own: Report) -> bool:
-    return isinstance(answer, Report) and answer.wanted == own.wanted and not answer.has_data
 
 
 def _is_majority(count: int, among: Collection[str]) -> bool:

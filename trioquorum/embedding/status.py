@@ -90,7 +90,7 @@ def _explain_refusals(replicas: list[Report], *, quorum: bool) -> str:
 
 
 def select_routes(status: ClusterStatus, previous: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the other voters through which a session can continue; or else the silent ones of ``previous``.
+    """Return the other voters through which a session can continue, or else the silent ones of ``previous``.
 
     Followers come first: when a session is interrupted, the leader is the most likely member to have failed.
     """
