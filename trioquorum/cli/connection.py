@@ -214,7 +214,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             return [DEFAULT_ADMIN], token, []
         if file is not None:
             raise ConfigError(f"{self.label}: no peer has an admin port, in the file or running; {ENABLE_ADMIN}")
-        raise ConnectFailed(
+        raise NoAdminPort(
             f"no admin port of {self.label} was found: the servers are down, have none that is reachable from here, "
             f"or allow neither envi nor conf; specify one with --admin URL ({ENABLE_ADMIN})"
         )
@@ -355,3 +355,7 @@ def build_command(
     command.__signature__ = signature  # type: ignore[attr-defined]
     command.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
     return command
+
+
+class NoAdminPort(ConnectFailed):
+    """No admin port of the ensemble was found. The message says how to enable one."""

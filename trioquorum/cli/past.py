@@ -19,7 +19,7 @@ import trio
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, take_connection_options
+from trioquorum.cli.connection import ENABLE_ADMIN, ConnectionOptions, NoAdminPort, take_connection_options
 from trioquorum.cli.shared import WHEN, counted, print_json
 from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
@@ -198,7 +198,7 @@ class PastSource:
         except QueryFailed as error:
             raise NoSource(f"the history query failed: {error}; --data-dir reads a server's files instead") from None
         except ConnectFailed as error:
-            advice = "" if ENABLE_ADMIN in str(error) else f"; {ENABLE_ADMIN}"
+            advice = "" if isinstance(error, NoAdminPort) else f"; {ENABLE_ADMIN}"
             raise NoSource(
                 f"history is read from an admin port, but none responds: {error}{advice}; --data-dir reads a "
                 "server's files instead"

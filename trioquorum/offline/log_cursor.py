@@ -10,6 +10,7 @@ import trio
 
 from trioquorum.errors import CorruptLog
 from trioquorum.offline.folders import Folder
+from trioquorum.storage.advice import diagnose
 from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, skip_records
@@ -118,7 +119,7 @@ class LogCursor:
             self._note(f"{file.name} was removed meanwhile")
             batch = []
         except (CorruptLog, OSError) as error:
-            self._note(str(error).partition("; restore")[0])
+            self._note(diagnose(error).problem)
             return []
         self.before, self._offset = reader.before, reader.at
         if not batch:

@@ -1,11 +1,11 @@
 """Bugs that show only with a request throttle, an audit log, or a leader that lacks memory or disk space."""
 
-import trio
+from msgspec.structs import replace
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer import leading
 from trioquorum.pipeline.audit import Audit
 from trioquorum.pipeline.service import Service
+from trioquorum.zab.leader_placement import QuerySchedule
 
 
 @mutant(
@@ -53,4 +53,5 @@ def write_of_a_disconnected_client_is_not_audited(patch):
 
 @mutant("quorum-protocol §22", "lacks capacity hands over", seeds=10, safety_s=2.0)
 def full_leader_keeps_leading(patch):
-    patch.setattr(leading, "hand_over_when_full", lambda *_: trio.sleep_forever())
+    observe = QuerySchedule.observe
+    patch.setattr(QuerySchedule, "observe", lambda self, now, leader: observe(self, now, replace(leader, shortage="")))
