@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.interop.containers.images import read_manual_file
 from tests.interop.containers.manifests import read_manifests
 
 ROOT = Path(__file__).parents[2]
@@ -17,9 +18,9 @@ def test_image_installs_every_runtime_extra():
     assert {"keystores", "snappy", "kerberos"} <= set(installed) <= set(extras)
 
 
-def test_kubernetes_does_not_pull_the_image_from_a_public_registry():
-    manifest = (ROOT / "ops/container/kubernetes.yaml").read_text()
-    assert re.search(r"image: localhost/\S+\n +imagePullPolicy: IfNotPresent\n", manifest)
+@pytest.mark.parametrize("manifest", read_manifests(), ids=lambda manifest: manifest.name)
+def test_kubernetes_does_not_pull_the_image_from_a_public_registry(manifest):
+    assert re.search(r"image: localhost/\S+.*\n +imagePullPolicy: IfNotPresent\n", manifest.text)
 
 
 def test_systemd_never_stops_restarting_the_server():
@@ -60,3 +61,10 @@ def test_manifest_has_the_settings_of_the_restricted_pod_security_level(manifest
         "capabilities: {drop: [ALL]}",
     )
     assert [setting for setting in required if setting not in manifest.text] == []
+
+
+def test_required_compose_variables_have_an_error_message():
+    """Without a message, podman-compose 1.0 leaves the reference unexpanded, so that its text becomes the secret."""
+    messages = re.findall(r"\$\{\w+:\?(.*?)}", read_manual_file("embedding.md", "compose.yaml"))
+    assert messages
+    assert all(messages)

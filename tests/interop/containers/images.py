@@ -11,9 +11,7 @@ CONTAINERFILE = ROOT / "ops/container/Containerfile"
 (BASE,) = set(re.findall(r"^FROM (\S+)", CONTAINERFILE.read_text(), re.MULTILINE))
 SERVER = "localhost/trioquorum"
 SYSTEMD = "localhost/trioquorum-systemd"
-APP = "docker.io/library/app"
-"""The full form of the name ``app``, which the manual uses."""
-
+APP = "localhost/app"
 APP_SECRET = "the secret of the campaign"
 
 DEBIAN_RELEASE = "trixie"
@@ -32,6 +30,7 @@ def build_images(_cache, scratch):
             _import_substitute_base(scratch / "base")
     is_substitute = run("podman", "inspect", "--format", "{{.Labels.substitute}}", BASE) == "true"
     report(f"building the Containerfile on {'a SUBSTITUTE for' if is_substitute else 'the real'} {BASE}")
+    _check_build_context(scratch)
     _build(SERVER, ROOT, CONTAINERFILE)
     program = "import cramjam, cryptography, gssapi, trioquorum.framing as hot; print(hot.__file__)"
     module = run("podman", "run", "--rm", "--network=none", SERVER, "python", "-c", program)
@@ -40,6 +39,14 @@ def build_images(_cache, scratch):
     systemd = "RUN apt-get update && apt-get install -y --no-install-recommends systemd dbus\n"
     _build_on_base(SYSTEMD, scratch / "systemd", systemd + INSTALLATION)
     run("podman", "image", "prune", "--force", "--filter", "until=24h")
+
+
+def _check_build_context(scratch):
+    file = scratch / "Containerfile"
+    listing = "cd /context && ls -d README.md && ! ls -A | grep -Fx -e .git -e .venv -e build"
+    file.write_text(f"FROM {BASE}\nCOPY . /context\nRUN {listing}\n")
+    _build("localhost/context", ROOT, file)
+    run("podman", "rmi", "localhost/context")
 
 
 def read_manual_file(page, name):

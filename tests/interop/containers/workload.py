@@ -4,6 +4,7 @@ import itertools
 import re
 import socket
 import threading
+import time
 from contextlib import contextmanager, suppress
 
 from kazoo.client import KazooClient
@@ -36,6 +37,7 @@ class Workload:
     def __init__(self, addresses, secret=None):
         self.addresses = addresses
         self._acknowledged = {member: [] for member in addresses}
+        self._times = []  # of the acknowledgements since the last verification
         self._login = secret and {"mechanism": "DIGEST-MD5", "username": SASL_USER, "password": secret}
         self._stopping = threading.Event()
         self._writers = [threading.Thread(target=self._write, args=[member], daemon=True) for member in addresses]
@@ -80,7 +82,9 @@ class Workload:
             if lost := sorted(acknowledged.difference(stored)):
                 raise LostWrites(f"{step}: {member} lacks {len(lost)} acknowledged writes, such as {lost[:5]}")
         require(all(writer.is_alive() for writer in self._writers), "a writer has ended")
-        report(f"{step}: every member has all {len(acknowledged)} acknowledged writes")
+        times, self._times = self._times, self._times[-1:]
+        gap_s = max(later - earlier for earlier, later in itertools.pairwise(sorted(times)))
+        report(f"{step}: every member has all {len(acknowledged)} acknowledged writes; longest gap {gap_s:.1f} s")
 
     def _write(self, member):
         numbers = itertools.count()
@@ -89,6 +93,7 @@ class Workload:
                 while not self._stopping.wait(WRITE_INTERVAL_S):
                     name = f"{member}-{next(numbers)}"
                     client.create_async(f"{PARENT}/{name}", makepath=True).get(timeout=REPLY_TIMEOUT_S)
+                    self._times.append(time.monotonic())
                     self._acknowledged[member].append(name)
 
     def _read_names(self, member):
