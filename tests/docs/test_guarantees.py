@@ -15,7 +15,16 @@ TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
 
 def test_the_page_has_every_subject():
-    assert list(SECTIONS) == ["Durability", "Ordering", "Sync", "Sessions", "Watches", "Availability", "Lost disks"]
+    assert list(SECTIONS) == [
+        "Durability",
+        "Ordering",
+        "Sync",
+        "Sessions",
+        "Watches",
+        "Availability",
+        "Lost disks",
+        "Rolled-back and foreign disks",
+    ]
 
 
 @pytest.mark.parametrize("subject", SECTIONS)

@@ -148,6 +148,9 @@ SCENARIOS = {
 NIGHTLY_SCENARIOS = {
     "early-commit-large": Replication(writes=2, rejoins=1, early_commit=True, only=only(join=(2,))),
     "reconfig-large": Replication(terms=1, writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH),
+    "rollback-large": Rollbacks(
+        terms=2, writes=2, faults=1, rolls_back=True, saves_later=True, kinds=("znode", "session")
+    ),
     "election-cuts-large": Elections("1.1 1.3 1.2", ANY_CUTS_OF_THREE, timeouts=3, delays=2),
 }
 

@@ -33,7 +33,7 @@ from trioquorum.testing.seeded import run
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
-from trioquorum.zab.gaps import GAPS_MAX, Gap, decode_gaps, encode_gaps, keep_confirmed_terms, shared_zxid, with_gap
+from trioquorum.zab.gaps import Gap, decode_gaps, encode_gaps, keep_confirmed_terms, shared_zxid, with_gap
 
 E1, E2, E3, E4 = (epoch << 32 for epoch in (1, 2, 3, 4))
 LENGTHS = {"shorter": 3, "as long": 5, "longer": 7}
@@ -186,7 +186,8 @@ def at_each_write(disks, check):
     assert next(writes for writes in count(1) if not run(0, interrupt_joining, disks, writes, check)) > 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("length", LENGTHS)
 def test_repair_interrupted_at_each_write(length):
     def check(member):
@@ -279,8 +280,9 @@ class RecordingDisk(MemoryDisk):
 
 
 @pytest.mark.parametrize("writes", [0, 1])
-async def test_failover_writes_only_the_epoch_files_and_copies_nothing(autojump_clock, writes):
+async def test_failover_writes_only_the_epoch_files_and_copies_nothing(autojump_clock, monkeypatch, writes):
     """This also holds once the oldest terms, even that of the last transaction, have lost their ids."""
+    monkeypatch.setattr("trioquorum.zab.gaps.GAPS_MAX", 4)
     written = {peer: [] for peer in (1, 2, 3)}
     async with unchecked_ensemble(disk=lambda peer: RecordingDisk(written[peer])) as ensemble:
         await ensemble.start()
@@ -288,7 +290,7 @@ async def test_failover_writes_only_the_epoch_files_and_copies_nothing(autojump_
         await write(ensemble, "first")
         before_serving = set()
         ensemble.subscribe(lambda peer, event: isinstance(event, Established) and before_serving.update(written[peer]))
-        for number in range(GAPS_MAX + 3):
+        for number in range(7):
             if writes:
                 await write(ensemble, f"n{number}")
             await trio.sleep(3)

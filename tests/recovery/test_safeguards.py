@@ -19,7 +19,7 @@ from tests.recovery import (
     test_stepping_down as stepping_down,
 )
 from tests.recovery.disks import disk_states
-from tests.recovery.removals import Safeguard, async_stub, edit, interpreted_only, stub
+from tests.recovery.removals import Safeguard, async_stub, both, edit, interpreted_only, stub
 from tests.simulator import test_full_disk as full_disk
 from tests.simulator.mutants import Mutant
 from trioquorum.peer import run as peer_run
@@ -46,6 +46,12 @@ def ignore_loss(kind):
         return [loss for loss in real(evidence) if loss.kind is not kind]
 
     return lambda patch: wrap(patch, verdict, "assess")(assess)
+
+
+def without_ids_or_digests(patch):
+    """Remove the protection that term ids and digests add, as if the terms were too old and digests were off."""
+    stub(standing, "terms_differ", False)(patch)
+    patch.setattr(HistoryGuard, "_needs_repair", False)
 
 
 def ignore_torn_snapshot(patch):
@@ -147,7 +153,7 @@ SAFEGUARDS = {
         "database.untouched",
     ),
     "a torn replica asks for a snapshot": Safeguard(
-        edit(Standing.joinable_zxid.fget, "0 if self.loss and", "0 if False and"),
+        both(edit(Standing.joinable_zxid.fget, "0 if self.loss and", "0 if False and"), without_ids_or_digests),
         partial(matrix.test_regression, "torn follower"),
         "tree.digest",
     ),
@@ -181,7 +187,7 @@ SAFEGUARDS = {
     ),
     # Diverged histories
     "a foreign leader is refused": Safeguard(
-        stub(standing, "is_foreign", False),
+        both(stub(standing, "is_foreign", False), without_ids_or_digests),
         third_late("another ensemble", "another ensemble", "current"),
         "tree.digest",
     ),

@@ -40,7 +40,7 @@ def test_regression_plan_passes(name):
     assert report.failure is None, report.failure
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_voter_that_is_a_quorum_alone_is_spared_only_because_of_the_documented_assumption(monkeypatch):
     """If it does lose its data, the others keep theirs and wait for an operator (guarantees.md, Lost disks)."""
     monkeypatch.setattr(disks, "_loses_data", lambda *_: False)
