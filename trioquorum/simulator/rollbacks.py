@@ -48,8 +48,10 @@ LIMITS: Final = ("snap_count", "committed_log_txns_max", "snapshots_kept")
 FLUSH_S: Final = 0.005
 SYNC_FLUSHES: Final = 15
 """A power loss comes within this many flushes after a learner has connected."""
-SETTLE_S: Final = 40.0
-"""Time for members that refuse each other's leaders to form a quorum, and for the others to report why they do not."""
+SETTLE_S: Final = 30.0
+"""Time for members that refuse each other's leaders to form a quorum."""
+REPORT_S: Final = 15.0
+"""Time for a member to report why it does not join an established leader. It may be staying out of elections."""
 PREFIX: Final = "/write-"
 
 Files = Mapping[str, bytes]
@@ -149,8 +151,12 @@ class RollbackNemesis:
             await self._start(first)
             await self._write()
         await self._start([peer for peer in ensemble.peers if not ensemble.peers[peer].running])
-        if ensemble.leader() is not None:
-            self._checker.check_refusals()
+        if (leader := ensemble.leader()) is not None:
+            term = ensemble.peers[leader].established
+            with suppress(trio.TooSlowError):
+                await ensemble.wait_serving(within_s=REPORT_S)
+            if ensemble.peers[leader].established is term:
+                self._checker.check_refusals()
         await self._write()
 
     async def _start(self, peers: list[int]) -> None:
@@ -248,11 +254,14 @@ class HistoryChecker:
     def check_refusals(self) -> None:
         """Check that each member that has not joined the established leader has reported why.
 
+        ZooKeeper's protocol is exempt: a learner that has accepted a higher epoch can only wait for the next term.
+
         Raises:
             InvariantViolation: a member is silent.
         """
-        peers = self._ensemble.peers.values()
-        silent = [peer.id for peer in peers if peer.established is None and peer.id not in self._refusing]
+        peers, leader = self._ensemble.peers.values(), self._ensemble.leader()
+        native = [peer for peer in peers if not self._java & {peer.id, leader}]
+        silent = [peer.id for peer in native if peer.established is None and peer.id not in self._refusing]
         invariant(not silent, "a member that does not join its leader reports why", peers=silent)
 
     def _znodes(self, peer: int) -> dict[str, int]:
