@@ -15,7 +15,7 @@ import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.embedding.relay import ByteChannel, relay
-from trioquorum.embedding.status import WRITES_REFUSED, ClusterStatus
+from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.peer.election_links import strip_port
 from trioquorum.refusals import LINE_PREFIX, ActiveRefusal
@@ -52,6 +52,8 @@ class Routes(Protocol):
     """The instance that a ``Gateway`` belongs to."""
 
     status: ClusterStatus
+    cluster_problem: str
+    """``status.waiting_for`` without the peers' refusals, which they report themselves, with the remedy."""
     peer_address: Address | None
     """The client address of the local peer, while it is bound."""
 
@@ -172,9 +174,7 @@ class Gateway:
                     await peer.write(data)
                     while True:
                         await client.write(await peer.read())
-        reason = self._routes.status.waiting_for
-        # Peers report refused writes themselves, with the remedy.
-        if data.startswith(b"srvr") and reason and not reason.startswith(WRITES_REFUSED):
+        if data.startswith(b"srvr") and (reason := self._routes.cluster_problem):
             remedy = "start every voter and every listed member with the same list of members and the same secret"
             line = msgspec.json.encode(ActiveRefusal("vote", "cluster_waiting", reason, remedy))
             await client.write(LINE_PREFIX.encode() + line + b"\n")

@@ -42,7 +42,7 @@ from trioquorum.embedding.membership import SERVING, NoReport, Plan, Report, Rol
 from trioquorum.embedding.relay import ByteChannel
 from trioquorum.embedding.server import serve_with_handover
 from trioquorum.embedding.shared_port import WATCH_TIMEOUT_S, SharedPort
-from trioquorum.embedding.status import ClusterStatus, summarize
+from trioquorum.embedding.status import ClusterStatus, explain_refusals, summarize
 from trioquorum.errors import ConfigError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
 from trioquorum.host_names import is_ip
@@ -107,7 +107,7 @@ class Instance:
         self.port = 0
         """The loopback port for clients, once it is bound."""
         self.peer_address: Address | None = None
-        self._obstacle = ""
+        self._obstacle = self.cluster_problem = ""
         self._config = config
         self._events = events
         self._env = env
@@ -384,7 +384,9 @@ class Instance:
         full = f"the disk of {self._config.server.data_dir} is full" if peer and peer.disk_is_full else ""
         plan = replace(self._plan, waiting_for=full or self._obstacle or self._plan.waiting_for)
         status = summarize(self.report(), self._answers, plan, 0 if peer is None else peer.leader_id)
-        status = replace(status, waiting_for=self._on_update(status) or status.waiting_for)
+        self.cluster_problem = self._on_update(status) or status.waiting_for or ""
+        refused = explain_refusals(membership.replicas(self.report(), self._answers), quorum=status.quorum)
+        status = replace(status, waiting_for="; ".join(filter(None, (self.cluster_problem, refused))) or None)
         self._port.notify_watchers(status_changed=status != self.status)
         self.status = status
         self._gateway.publish()

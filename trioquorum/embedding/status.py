@@ -1,14 +1,10 @@
 """The state of an embedded cluster as one instance sees it: the result of ``Cluster.status``. Pure."""
 
-from typing import Final
-
 import msgspec
 from msgspec.structs import replace
 
 from trioquorum.embedding import membership
 from trioquorum.embedding.membership import SERVING, Answers, NoReport, Plan, Report
-
-WRITES_REFUSED: Final = "writes are refused"
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,23 +66,22 @@ def summarize(own: Report, answers: Answers, plan: Plan, leader_id: int) -> Clus
     known = {**answers, own.address: own}
     mismatches = {each: reason for each in addresses if (reason := membership.explain_mismatch(own, each, answers))}
     members = [_member(each, known.get(each), each in voters, each in own.wanted) for each in addresses]
-    refused = _explain_refusals(membership.replicas(own, answers), quorum=quorum)
     return ClusterStatus(
         me=own.address,
         quorum=quorum,
         leader=leader if quorum else None,
         members=tuple(replace(each, problem=mismatches.get(each.address, each.problem)) for each in members),
         changing_to=None if resize is None else resize.target,
-        waiting_for="; ".join(filter(None, (waiting_for or "; ".join(mismatches.values()), refused))) or None,
+        waiting_for=waiting_for or "; ".join(mismatches.values()) or None,
     )
 
 
-def _explain_refusals(replicas: list[Report], *, quorum: bool) -> str:
+def explain_refusals(replicas: list[Report], *, quorum: bool) -> str:
     """Return why the leader refuses writes or, without a quorum, why peers refuse to form one."""
     refusing = [each for each in replicas if each.refusals and (each.role == "leader") == quorum]
     reasons = [f"{each.address}: {reason}" for each in refusing for reason in each.refusals]
     reasons += [f"{each.address} is low on disk space" for each in replicas if reasons and each.low_disk_space]
-    return f"{WRITES_REFUSED}: {'; '.join(reasons)}" if reasons else ""
+    return f"writes are refused: {'; '.join(reasons)}" if reasons else ""
 
 
 def select_routes(status: ClusterStatus, previous: tuple[str, ...]) -> tuple[str, ...]:
