@@ -17,6 +17,7 @@ from trioquorum.local import ensemble
 from trioquorum.peer import run as peer_run
 from trioquorum.storage import contents
 from trioquorum.storage.contents import Kind, inspect_directory
+from trioquorum.storage.disk import RealDisk
 
 pytestmark = pytest.mark.realtime
 
@@ -174,6 +175,29 @@ def test_server_refuses_mistaken_level_until_its_advice_is_followed(build, name)
 
 def test_version_2_is_not_a_data_directory(build):
     assert "specify good as the data directory" in run("serve", "--data-dir", "good/version-2").stderr
+
+
+def test_renamed_version_2_is_to_be_renamed_back(build):
+    build({"copy": "server/version-2"})
+    assert "rename it to version-2" in run("serve", "--data-dir", "copy").stderr
+
+
+@pytest.mark.parametrize("layout", [{}, {"d/version-2": "directory"}, {"d/version-2.old": "server/version-2"}], ids=str)
+@pytest.mark.parametrize("line", ["restore saved", "import good --to"])
+def test_version_2_is_not_a_target(build, line, layout):
+    build(layout)
+    before = files()
+    result = run(*line.split(), "d/version-2")
+    assert (result.exit_code, result.stderr.rstrip().endswith("specify d"), files()) == (3, True, before)
+
+
+def test_refused_ensemble_keeps_the_file_of_the_running_one(build):
+    build({"d/peer1": "server"})
+    run("ensemble", "--data-dir", "d")
+    with RealDisk(Path("d/peer1/version-2")):
+        before = files()
+        result = run("ensemble", "--data-dir", "d", "--base-port", "3181")
+    assert (result.exit_code, files()) == (3, before), result.output
 
 
 @pytest.mark.parametrize(("data", "logs"), [("d", "d/logs"), ("d/data", "d"), ("d/data", "d/logs")])

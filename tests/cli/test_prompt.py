@@ -44,7 +44,7 @@ def test_commands_inherit_the_ensemble(scene):
 
 def test_piped_prompt_prints_only_the_output_of_its_commands(scene):
     top = scene.new_path()
-    assert prompt(scene, f"create -e {top} -1", f"trioquorum get {top}").stdout == f"{top}\n-1"
+    assert prompt(scene, "# it's a comment", f"create -e {top} -1", f"trioquorum get {top}").stdout == f"{top}\n-1"
     assert scene.run("get", top).exit_code == 5
 
 

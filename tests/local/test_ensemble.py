@@ -8,7 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import trio
+import trustme
 
+from trioquorum.config import read_peers
 from trioquorum.local import ensemble
 
 pytestmark = pytest.mark.realtime
@@ -60,3 +63,21 @@ def test_package_in_working_directory_is_not_imported(tmp_path: Path) -> None:
         process.send_signal(signal.SIGINT)
         _, said = process.communicate(timeout=20)
     assert process.returncode == 0, said
+
+
+@pytest.mark.slow
+async def test_peers_that_require_a_client_certificate_keep_running(tmp_path, monkeypatch, nursery):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
+    text = ensemble.peers_toml(ensemble.assign_ports(1, 0)).replace('client = "tcp', 'secure_client = "tls')
+    (tmp_path / "peers.toml").write_text(f'{text}[tls]\nkey_file = "server.pem"\ntrust_file = "ca.pem"\n')
+    monkeypatch.setattr(ensemble, "START_TIMEOUT_S", 1)
+    send, messages = trio.open_memory_channel(10)
+    peers = read_peers(tmp_path / "peers.toml")
+    nursery.start_soon(ensemble.run, peers, tmp_path, "info", send.send_nowait, send.send_nowait)
+    assert "check with `trioquorum status`" in await messages.receive()
+    with trio.fail_after(30):
+        while "established" not in await trio.Path(tmp_path / "peer1.log").read_text():  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    assert nursery.child_tasks

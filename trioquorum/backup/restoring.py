@@ -165,6 +165,8 @@ def require_no_data(data_dir: Path, targets: Sequence[Path] = ()) -> None:
     if data_dir.exists() and not data_dir.is_dir():
         raise StorageError(f"{data_dir}: is not a directory; choose a different path")
     folder = data_dir / DATA_FOLDER
+    if data_dir.name == DATA_FOLDER and not folder.exists():
+        raise StorageError(f"{data_dir}: a server's {DATA_FOLDER} is inside its directory; specify {data_dir.parent}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise StorageError(
             f"{data_dir}: is not empty, it holds a server's data in {DATA_FOLDER}; stop its server and run "

@@ -232,11 +232,13 @@ prompt: Final = build_command(_prompt, _prompt, inspect.signature(ConnectionOpti
 
 
 def _split_line(line: str) -> list[str]:
-    """Split a command line into words, as a shell does.
+    """Split a command line into words, as a shell does. A line that begins with ``#`` is a comment.
 
     Raises:
         ValueError: a quote is not closed, or a word is unquoted JSON, which would be stored without its quotes.
     """
+    if line.lstrip().startswith("#"):
+        return []
     words = shlex.split(line)
     # Reduce each escape and each quoted string to its first character.
     outline = re.sub(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*\"""", lambda found: found[0][0], line)

@@ -28,6 +28,7 @@ from trioquorum.monitor.status import ensemble_status, peer_targets
 from trioquorum.portable import own_process_group, request_shutdown, set_paused
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.storage.contents import Kind, inspect_directory
+from trioquorum.storage.disk import RealDisk
 from trioquorum.transport import LOOPBACK, Address
 
 # The peer processes, and the faults that the control page injects.
@@ -300,7 +301,8 @@ def _prepare_directory(peers: Sequence[PeerSpec], data_dir: Path, say: Callable[
     """Create the ensemble's directory and its ``peers.toml``, unless the user has edited that. Return the file.
 
     Raises:
-        StorageError: the peers would start empty, although the directory is a server's or a backup.
+        StorageError: the peers would start empty, although the directory is a server's or a backup; or
+            another ensemble is running there.
     """
     own = [data_dir / f"peer{spec.id}" for spec in peers]
     found = inspect_directory(data_dir, own)
@@ -313,6 +315,8 @@ def _prepare_directory(peers: Sequence[PeerSpec], data_dir: Path, say: Callable[
         raise StorageError(f"{found}, but each peer of an ensemble has its own subdirectory; {advice}")
     if found.kind in (Kind.SERVER, Kind.SERVERS):
         say(f"warning: {found}, which this ensemble does not use")
+    for folder in filter(Path.is_dir, (each / DATA_FOLDER for each in own)):
+        RealDisk(folder).close()  # A running ensemble holds this lock, and must keep its file.
     data_dir.mkdir(parents=True, exist_ok=True)
     file = data_dir / PEERS_FILE
     if read_edited_peers(file) is None:
@@ -348,10 +352,10 @@ async def run(
         processes.origins = (url,)
         try:
             await processes.start_all()
-            code = await _wait_until_serving(peers, processes, data_dir, say)
-            if not code:
+            outcome = await _wait_until_serving(peers, processes, data_dir, say)
+            if outcome == 0:
                 serving(url)
-                code = await processes.wait_all_exited()
+            code = outcome or await processes.wait_all_exited()
         finally:
             with trio.move_on_after(STOP_TIMEOUT_S * (len(peers) + 1), shield=True):
                 await processes.stop_all()
@@ -361,8 +365,11 @@ async def run(
 
 async def _wait_until_serving(
     peers: Sequence[PeerSpec], processes: PeerProcesses, data_dir: Path, say: Callable[[str], None]
-) -> int:
-    """Return 0 once every peer is serving, the exit code of a peer that exits first, or 1 on timeout."""
+) -> int | None:
+    """Return 0 once every peer is serving, the exit code of a peer that exits first, or 1 on timeout.
+
+    Returns None if that is unknown, because a peer has only a TLS port, which may require a client certificate.
+    """
     with trio.move_on_after(START_TIMEOUT_S):
         while True:
             for peer in processes.ended():
@@ -372,5 +379,8 @@ async def _wait_until_serving(
             if status.quorum and all(peer.problem is None for peer in status.peers):
                 return 0
             await trio.sleep(_POLL_S)
+    if any(spec.client is None for spec in peers):
+        say("the peers are running, but not all answer without a client certificate; check with `trioquorum status`")
+        return None
     say(f"the ensemble is not serving after {START_TIMEOUT_S:.0f} s; see the logs in {data_dir}")
     return 1

@@ -92,6 +92,8 @@ class Contents(msgspec.Struct, frozen=True):
         if self.kind in (Kind.BACKUP, Kind.BACKUPS):
             backup = shell_quote(str(self.members[-1] if self.members else self.path))
             return f"`trioquorum restore {backup} DATA_DIR` creates a data directory from it"
+        if self.path.name != DATA_FOLDER and _is_data_folder(self.path):
+            return f"rename it to {DATA_FOLDER} and specify the directory that contains it"
         return f"specify {self.path.parent if self.path.name == DATA_FOLDER else self.path} as the data directory"
 
 
