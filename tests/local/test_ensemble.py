@@ -72,6 +72,7 @@ async def test_peers_that_require_a_client_certificate_keep_running(tmp_path, mo
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
     text = ensemble.peers_toml(ensemble.assign_ports(1, 0)).replace('client = "tcp', 'secure_client = "tls')
     (tmp_path / "peers.toml").write_text(f'{text}[tls]\nkey_file = "server.pem"\ntrust_file = "ca.pem"\n')
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(ensemble, "START_TIMEOUT_S", 1)
     send, messages = trio.open_memory_channel(10)
     peers = read_peers(tmp_path / "peers.toml")
