@@ -52,7 +52,7 @@ spec:
           image: localhost/trioquorum:latest
           imagePullPolicy: IfNotPresent
           # Pods are numbered from 0, peers from 1.
-          command: ["/bin/sh", "-c", "export ZOO_MY_ID=$((${HOSTNAME##*-} + 1)); exec /entrypoint"]
+          command: ["/bin/sh", "-c", 'export ZOO_MY_ID=$((${HOSTNAME##*-} + 1)); exec /entrypoint "$@"', "sh"]
           env:
             - name: ZOO_SERVERS
               value: >-

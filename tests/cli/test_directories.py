@@ -151,6 +151,7 @@ LEGITIMATE = {
 MISTAKEN = {
     "above a server": ({"top/d/standalone": "server"}, "top/d/standalone"),
     "above a server with an id": ({"top/d/1": "server", "top/d/1/myid": "1"}, "top/d/1"),
+    "volume mounted too high": ({"top/d/data": "server", "top/d/data/myid": "1", "top/d/myid": "1"}, "top/d/data"),
     "below a server": ({"top": "server"}, "top holds a server's data"),
     "below a backup": ({"top": "backup"}, "top holds a backup"),
     "copy of version-2": ({"top/d": "server/version-2"}, "top/d holds a server's data"),

@@ -1,5 +1,6 @@
 """Production launchers: the container's entrypoint and the systemd units."""
 
+import ast
 import os
 import shlex
 import shutil
@@ -215,6 +216,19 @@ def test_systemd_unit_has_an_exposure_below_three(unit):
     words = ["systemd-analyze", "security", "--offline=true", "--threshold=29", UNITS / unit]  # in tenths
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_server_unit_offers_no_writable_directory_that_a_restart_erases():
+    lines = (UNITS / "trioquorum.service").read_text().splitlines()
+    assert "ProtectSystem=strict" in lines
+    assert not [it for it in lines if it.startswith(("PrivateTmp=", "DynamicUser=", "TemporaryFileSystem="))]
+
+
+def test_pod_passes_its_arguments_to_the_entrypoint():
+    manifest = (OPS / "container/kubernetes.yaml").read_text()
+    command = ast.literal_eval(next(it for it in manifest.splitlines() if "/entrypoint" in it).partition(": ")[2])
+    words = [it.replace("/entrypoint", "echo $ZOO_MY_ID") for it in (*command, "--resync")]
+    assert subprocess.check_output(words, env=os.environ | {"HOSTNAME": "zookeeper-1"}) == b"2 --resync\n"
 
 
 @pytest.mark.slow

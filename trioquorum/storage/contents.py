@@ -129,7 +129,8 @@ def require_no_data_nearby(data_dir: Path, log_dir: Path) -> None:
         return
     found = inspect_directory(data_dir, [log_dir])
     if found.kind is not Kind.SERVER and not found.is_backup_store:
-        if os.path.lexists(data_dir / MY_ID):
+        # A container writes ``myid`` into whatever is mounted, so a second one below outweighs it.
+        if os.path.lexists(data_dir / MY_ID) and not any(os.path.lexists(each / MY_ID) for each in found.members):
             return
         if found.kind is not Kind.SERVERS:
             parent = Path(os.path.realpath(data_dir)).parent

@@ -93,7 +93,8 @@ def _check_confinement(host):
     }
     access = {path: mounts[path][0] for path in ("/", "/etc/zookeeper", "/var/lib/zookeeper") if path in mounts}
     require(list(access.values()) == ["ro", "rw", "rw"], f"the server's mounts are wrong: {access}")
-    require("systemd-private" in mounts["/tmp"][1], f"the server has no private /tmp: {mounts['/tmp']}")
+    writable = _shell(host, f"for it in tmp var/tmp; do ! nsenter -m -t {pid} mkdir /$it/data || echo $it; done")
+    require(not writable, f"the server can keep data in a temporary directory: {writable}")
     require("hidepid=invisible" in mounts["/proc"][2], f"the server sees all processes: {mounts['/proc']}")
     require(mounts["/dev"][0] == "ro", f"the server has no private /dev: {mounts['/dev']}")
     report("the server runs without capabilities, under a system call filter, on a read-only file system")
