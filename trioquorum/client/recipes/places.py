@@ -15,7 +15,7 @@ from trioquorum.client.client import Client
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.lease import Hold
 from trioquorum.client.recipes.handles import RELEASED, HandleScope, LockHandle, get_hold
-from trioquorum.client.recipes.retry import clean_up, remove, retry_call
+from trioquorum.client.recipes.retry import remove, retry_call
 from trioquorum.client.recipes.worker_threads import track_executor_calls, wait_until_unused
 from trioquorum.client.record import current_party, own_paths
 from trioquorum.client.tasks import task_group
@@ -102,7 +102,7 @@ async def held(
         hold.lose(RELEASED)
         if place._watcher is not None:
             session.forget(place.path, place._watcher)
-        await clean_up(session, release_when_unused)
+        await session.give_back(release_when_unused)
 
 
 @asynccontextmanager

@@ -56,11 +56,6 @@ def watch_for_change(client: Client, *paths: str) -> Iterator[Change]:
                 client.forget(path, change.seen)
 
 
-async def clean_up(client: Client, work: Callable[[], Awaitable[object]]) -> None:
-    """Run the cleanup ``work`` even if the caller is cancelled; see ``Client.give_back``."""
-    await client.give_back(work)
-
-
 async def wait_writable(client: Client) -> None:
     """Wait until ``client`` has a session on a server that accepts writes; raise if the session has ended."""
     await client.shared_session.wait_writable(client._pinned_core)
@@ -138,7 +133,7 @@ async def create_numbered(client: Client, folder: str, name: str, data: bytes, f
             if classify(failure) is FailureKind.UNKNOWN and (found := await _find(client, folder, name)):
                 return found[0]
     except BaseException:
-        await clean_up(client, partial(remove_by_prefix, client, folder, name))
+        await client.give_back(partial(remove_by_prefix, client, folder, name))
         raise
 
 
