@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 import re
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -16,7 +15,7 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.core import State
-from trioquorum.client.recipes.waiters import sequence_number
+from trioquorum.client.recipes.waiters import SEQUENCE_SUFFIX
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import EventType
@@ -120,16 +119,8 @@ class QueueIndex:
             heapq.heappush(self._heap, sort_key(name))
 
 
-def in_order(names: Sequence[str]) -> list[str]:
-    """Return entry names in the order in which they are taken."""
-    return sorted(names, key=sort_key)
-
-
 def sort_key(name: str) -> tuple[int, int, str]:
     """Order entries by priority and sequence number. After 2³¹ entries the numbers are negative, or all equal."""
-    priority = _PRIORITY.match(name)
-    try:
-        number = sequence_number(name) % 2**32
-    except ValueError:
-        number = 0  # An entry that was created by hand.
+    priority, suffix = _PRIORITY.match(name), SEQUENCE_SUFFIX.search(name)
+    number = int(suffix[0]) % 2**32 if suffix else 0  # An entry that was created by hand has none.
     return int(priority[1]) if priority else PRIORITY, number, name
