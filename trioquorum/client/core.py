@@ -272,7 +272,7 @@ class Core:
         if err == 0:
             request.result = request.decode(payload, _REPLY_HEADER.size)[0]
         else:
-            request.error = _CODES.get(err, Code.SYSTEMERROR)
+            request.error = error_code(err)
         # Only after decoding: if the body is malformed, the request must fail with the connection.
         self._pending.popleft()
         if request.watch is not None:
@@ -427,8 +427,13 @@ def nothing(data: bytes, at: int) -> tuple[None, int]:
     return None, at
 
 
-def noop_wake(*_: object) -> None:
-    """Do nothing: the default ``wake`` of a request."""
+def error_code(error: int) -> Code:
+    """Convert an error number to a ``Code``; an unknown number becomes SYSTEMERROR."""
+    return _CODES.get(error, Code.SYSTEMERROR)
+
+
+def noop(*_: object) -> None:
+    """Do nothing: the placeholder for a callback."""
 
 
 class Request(Generic[T]):
@@ -457,7 +462,7 @@ class Request(Generic[T]):
         self.error: Code | None = None
         self.abandoned = False
         self.deadline = 0.0
-        self.wake: Callable[[], object] = noop_wake
+        self.wake: Callable[[], object] = noop
 
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""

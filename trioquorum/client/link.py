@@ -10,7 +10,7 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream
 
-from trioquorum.client.core import Request, State, noop_wake
+from trioquorum.client.core import Request, State, noop
 from trioquorum.client.lease_keeper import is_commit, is_renewed
 from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
@@ -92,7 +92,7 @@ class Link:
             now = self._now()
             for request in session.core.expire(now):
                 request.reason = f"no response within {session.request_timeout_s:g} s"
-                wake, request.wake = request.wake, noop_wake  # A late reply completes the request again.
+                wake, request.wake = request.wake, noop  # A late reply completes the request again.
                 wake()
             if now >= self._received_at + 2 * third:
                 raise LinkClosed("the server stopped responding")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Self
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, Self
 
 import msgspec
 
 from trioquorum.client.chroot import NO_CHROOT, Chroot
+from trioquorum.client.core import Decode, error_code, noop, nothing
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import (
     Acl,
@@ -34,6 +35,25 @@ OPEN_ACL: tuple[Acl, ...] = (Acl(Perm.ALL, "world", "anyone"),)
 Result = str | Stat | None
 """The result of one operation: the path for create, the Stat for set, None for delete and check."""
 
+ReadResult = tuple[bytes | None, Stat] | list[str] | Code
+"""The result of one read: data and Stat, the names of the children, or an error code."""
+
+_ResultFormats = Mapping[int, tuple[Decode[Any], Callable[[Any], object]]]
+"""For each type of result, the decoder of its record, and the function that turns that record into the result."""
+
+_WRITE_RESULTS: Final[_ResultFormats] = {
+    Op.ERROR: (IntResponse.decode_from, lambda record: error_code(record.value)),
+    Op.CREATE: (PathResponse.decode_from, lambda record: record.path),
+    Op.CREATE2: (PathStatResponse.decode_from, lambda record: record.path),
+    Op.SET_DATA: (StatResponse.decode_from, lambda record: record.stat),
+    Op.DELETE: (nothing, noop),
+    Op.CHECK: (nothing, noop),
+}
+_READ_RESULTS: Final[_ResultFormats] = {
+    Op.ERROR: _WRITE_RESULTS[Op.ERROR],
+    Op.GET_DATA: (DataResponse.decode_from, lambda record: (record.data, record.stat)),
+    Op.GET_CHILDREN: (ChildrenResponse.decode_from, lambda record: record.children or []),
+}
 
 END: Final = MultiHeader(-1, True, -1).encode()
 """Terminates the operations of a request."""
@@ -172,71 +192,28 @@ def create_request(
     return Op.CREATE_CONTAINER if kind.container else plain, CreateRequest(path, data, open_to, flags).encode()
 
 
-def error_code(error: int) -> Code:
-    """Convert an error number to a ``Code``; an unknown number becomes SYSTEMERROR."""
-    return Code(error) if error in _CODES else Code.SYSTEMERROR
-
-
 def decode_results(data: bytes, at: int) -> tuple[list[Result | Code], int]:
-    """Decode the reply to a multi: one result per operation, or one code per operation if it was rolled back.
+    """Decode the reply to a multi: one result per operation, or one code per operation if it was rolled back."""
+    return _decode_batch("multi", _WRITE_RESULTS, data, at)
 
-    Raises:
-        PeerProtocolError: the reply is truncated or has an unexpected result type.
-    """
-    results: list[Result | Code] = []
+
+def decode_read_results(data: bytes, at: int) -> tuple[list[ReadResult], int]:
+    """Decode the reply to a multiRead."""
+    return _decode_batch("multiRead", _READ_RESULTS, data, at)
+
+
+def _decode_batch(name: str, formats: _ResultFormats, data: bytes, at: int) -> tuple[list[Any], int]:
+    """Decode one result per operation; raise PeerProtocolError if the reply is truncated or has an unexpected type."""
+    results: list[Any] = []
     while True:
         header, at = MultiHeader.decode_from(data, at)
         if header.done:
             return results, at
-        if header.type == Op.ERROR:
-            error, at = IntResponse.decode_from(data, at)
-            results.append(error_code(error.value))
-        elif header.type == Op.CREATE:
-            created, at = PathResponse.decode_from(data, at)
-            results.append(created.path)
-        elif header.type == Op.CREATE2:
-            created2, at = PathStatResponse.decode_from(data, at)
-            results.append(created2.path)
-        elif header.type == Op.SET_DATA:
-            written, at = StatResponse.decode_from(data, at)
-            results.append(written.stat)
-        elif header.type in (Op.DELETE, Op.CHECK):
-            results.append(None)
-        else:
-            raise PeerProtocolError(f"unexpected multi result of type {header.type}")
-
-
-_CODES = frozenset(int(code) for code in Code)
-
-
-# multiRead: several reads in one request, from one consistent state (client-protocol §7).
-
-ReadResult = tuple[bytes | None, Stat] | list[str] | Code
-"""The result of one read: data and Stat, the names of the children, or an error code."""
-
-
-def decode_read_results(data: bytes, at: int) -> tuple[list[ReadResult], int]:
-    """Decode the reply to a multiRead.
-
-    Raises:
-        PeerProtocolError: the reply is truncated or has an unexpected result type.
-    """
-    found: list[ReadResult] = []
-    while True:
-        header, at = MultiHeader.decode_from(data, at)
-        if header.done:
-            return found, at
-        if header.type == Op.GET_DATA:
-            value, at = DataResponse.decode_from(data, at)
-            found.append((value.data, value.stat))
-        elif header.type == Op.GET_CHILDREN:
-            names, at = ChildrenResponse.decode_from(data, at)
-            found.append(names.children or [])
-        elif header.type == Op.ERROR:
-            error, at = IntResponse.decode_from(data, at)
-            found.append(error_code(error.value))
-        else:
-            raise PeerProtocolError(f"unexpected multiRead result of type {header.type}")
+        if header.type not in formats:
+            raise PeerProtocolError(f"unexpected {name} result of type {header.type}")
+        decode, to_result = formats[header.type]
+        record, at = decode(data, at)
+        results.append(to_result(record))
 
 
 class Reads:

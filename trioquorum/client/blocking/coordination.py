@@ -10,15 +10,12 @@ from trioquorum.client.blocking.base import _handle, _Recipe, _wait_for, _wrap_c
 from trioquorum.client.blocking.blocks import Block, in_thread
 from trioquorum.client.blocking.client import Client
 from trioquorum.client.blocking.threads import ClientThread
+from trioquorum.client.core import noop
 from trioquorum.client.recipes.handles import LockHandle
 
 
 def _entry(data: bytes, _: Block) -> bytes:
     return data
-
-
-def _nothing(*_: object) -> None:
-    return None
 
 
 class Members(_Recipe[recipes.Members]):
@@ -27,7 +24,7 @@ class Members(_Recipe[recipes.Members]):
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.Members(it, path))
 
-    joined = _wrap_context_manager(recipes.Members.joined, _nothing)
+    joined = _wrap_context_manager(recipes.Members.joined, noop)
     present = _wrap_recipe_method(recipes.Members.present)
 
 
