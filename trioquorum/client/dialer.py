@@ -169,10 +169,10 @@ class Dialer:
         self._warned.clear()
         self._data_loss.clear()
         if self._session.core.state is State.CONNECTED_READ_ONLY:
-            await link.serve(self._probe_writable_servers)
+            await link.serve(self.record_failure, self._probe_writable_servers)
         else:
             self._probe_ms = PROBE_MS_MIN
-            await link.serve()
+            await link.serve(self.record_failure)
 
     async def _probe_writable_servers(self) -> None:
         """Probe the other servers with exponential backoff, and disconnect when one of them accepts writes."""

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import anyio
 import anyio.lowlevel
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Core, Request, State
+from trioquorum.client.dialer import Dialer
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.lease import CLOSED, RENEWAL_FRACTION, SESSION_ENDED, WRITE_FRACTION, Hold
+from trioquorum.client.link import is_commit, is_renewed
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.transaction import END, decode_results
 from trioquorum.errors import Code, RequestFailed
@@ -133,9 +135,9 @@ class LeaseKeeper:
             finally:
                 del self._timers[timer]
 
-    async def renew(self) -> None:
+    async def renew(self, dialer: Dialer) -> None:
         """Send heartbeats through the quorum while something is held, and leave a server that does not answer them."""
-        session, dialer, lease = self._session, self._session.dialer, self._lease
+        session, lease = self._session, self._lease
         while True:
             await self._wait_until_needed()
             due = lease.heartbeat_due_at
@@ -168,21 +170,3 @@ class LeaseKeeper:
             await self._sleep_until(due)
             lease.on_timer(math.inf)
             lease.check_expiry()
-
-
-def is_renewed(request: Request[bool]) -> bool:
-    """Return whether the reply to a renewal confirms it, even if the request has timed out before."""
-    return hasattr(request, "result") and request.result
-
-
-def is_commit(request: Request[Any]) -> bool:
-    """Return whether the reply to a write proves that a quorum committed it in a live session.
-
-    A follower may produce an error reply alone. A multi reports errors in its body; NOAUTH there comes from the leader,
-    after the session check, and is what a heartbeat gets if ``/`` is not readable.
-    """
-    if request.error is not None and not hasattr(request, "result"):
-        return False
-    if request.decode is not decode_results:
-        return request.op is not Op.MULTI
-    return bool(request.result) and all(not isinstance(each, Code) or each is Code.NOAUTH for each in request.result)

@@ -56,7 +56,7 @@ class Lifecycle:
                 self._tasks = tasks
                 self.started.set()
                 tasks.start_soon(self._dialer.run)
-                tasks.start_soon(self._lease_keeper.renew)
+                tasks.start_soon(self._lease_keeper.renew, self._dialer)
                 tasks.start_soon(self._lease_keeper.expire)
                 tasks.start_soon(self._close_when_unused, tasks)
         finally:

@@ -11,11 +11,11 @@ import anyio.lowlevel
 from anyio.abc import ByteStream
 
 from trioquorum.client.core import Request, State, noop
-from trioquorum.client.lease_keeper import is_commit, is_renewed
 from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
-from trioquorum.client.tasks import Background, background
-from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.client.tasks import background
+from trioquorum.client.transaction import decode_results
+from trioquorum.errors import Code, LinkClosed, PeerProtocolError
 from trioquorum.runtime.direct_stream import DirectStream
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.renewal import decode_renewal
@@ -48,20 +48,21 @@ class Link:
             if output := core.pop_output():
                 await self._stream.send(output)
 
-    async def serve(self, *more: Callable[[], Awaitable[None]]) -> None:
-        """Run the connection's tasks and ``more``, until one of them ends."""
+    async def serve(self, on_error: Callable[[Exception], object], *more: Callable[[], Awaitable[None]]) -> None:
+        """Run the connection's tasks and ``more``, until one of them ends; ``on_error`` receives its link error."""
         self._session.sent_at = self._received_at = self._now()
         async with background() as tasks:
-            for work in (self._send, self._receive, self._keep_alive, *more):
-                tasks.start_soon(self._run_task, work, tasks)
 
-    async def _run_task(self, work: Callable[[], Awaitable[None]], others: Background) -> None:
-        await anyio.lowlevel.checkpoint()
-        try:
-            await work()
-        except LINK_ERRORS as error:
-            self._session.dialer.record_failure(error)
-        others.cancel()
+            async def run(work: Callable[[], Awaitable[None]]) -> None:
+                await anyio.lowlevel.checkpoint()
+                try:
+                    await work()
+                except LINK_ERRORS as error:
+                    on_error(error)
+                tasks.cancel()
+
+            for work in (self._send, self._receive, self._keep_alive, *more):
+                tasks.start_soon(run, work)
 
     async def _send(self) -> None:
         session = self._session
@@ -159,3 +160,21 @@ class Link:
             if self._now() >= acked_before + core.timeout_ms / 1000 * 2 / 3:
                 for callback in tuple(session.on_responsive):
                     callback()
+
+
+def is_renewed(request: Request[bool]) -> bool:
+    """Return whether the reply to a renewal confirms it, even if the request has timed out before."""
+    return hasattr(request, "result") and request.result
+
+
+def is_commit(request: Request[Any]) -> bool:
+    """Return whether the reply to a write proves that a quorum committed it in a live session.
+
+    A follower may produce an error reply alone. A multi reports errors in its body; NOAUTH there comes from the leader,
+    after the session check, and is what a heartbeat gets if ``/`` is not readable.
+    """
+    if request.error is not None and not hasattr(request, "result"):
+        return False
+    if request.decode is not decode_results:
+        return request.op is not Op.MULTI
+    return bool(request.result) and all(not isinstance(each, Code) or each is Code.NOAUTH for each in request.result)

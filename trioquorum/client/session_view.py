@@ -1,11 +1,8 @@
-"""The interfaces through which the parts of a session use it, and each other, without importing it.
-
-``Session`` and ``Dialer`` document the members.
-"""
+"""The interface through which the parts of a session use it without importing it, and that of its observer."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
 import anyio
@@ -13,7 +10,6 @@ import anyio
 from trioquorum.client.clock import SessionClock
 from trioquorum.client.core import Core, Decode, Effect, Request
 from trioquorum.client.lease import Lease
-from trioquorum.client.probes import Dial
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.records import Op
 
@@ -21,7 +17,7 @@ T = TypeVar("T")
 
 
 class SessionView(Protocol):
-    """The members of ``Session`` that its dialer, link, lease keeper and lifecycle use."""
+    """The members of ``Session`` that its dialer, link, lease keeper and lifecycle use; ``Session`` documents them."""
 
     core: Core
     clock: SessionClock
@@ -37,8 +33,6 @@ class SessionView(Protocol):
     new_event: type[anyio.Event]
 
     @property
-    def dialer(self) -> DialerView: ...
-    @property
     def closing(self) -> bool: ...
     @property
     def request_timeout_s(self) -> float: ...
@@ -49,16 +43,6 @@ class SessionView(Protocol):
     def require_own_loop(self) -> None: ...
     def renew_if_expired(self) -> None: ...
     def perform(self, effect: Effect) -> None: ...
-
-
-class DialerView(Protocol):
-    """The members of ``Dialer`` that a link and the lease keeper use."""
-
-    dials: Sequence[Dial]
-    attempt: anyio.CancelScope
-
-    def disconnect(self, reason: str) -> None: ...
-    def record_failure(self, reason: BaseException | str) -> None: ...
 
 
 class Observer(Protocol):
