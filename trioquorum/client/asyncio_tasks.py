@@ -137,11 +137,9 @@ class BackgroundRunner:
         if self._interrupted and user is not None:
             user.uncancel()
         if self._failure is not None:
-            _raise_errors([self._failure] if error is None or _is_cancelled(error) else [error, self._failure])
-
-
-def _is_cancelled(error: BaseException) -> bool:
-    return isinstance(error, asyncio.CancelledError)
+            _raise_errors(
+                [self._failure] if isinstance(error, asyncio.CancelledError | None) else [error, self._failure]
+            )
 
 
 def _raise_errors(errors: list[BaseException]) -> None:

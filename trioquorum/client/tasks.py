@@ -10,7 +10,7 @@ under asyncio.
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, cast
 
 import anyio
 from anyio.abc import TaskGroup
@@ -37,27 +37,13 @@ async def task_group() -> AsyncIterator[TaskGroup]:
         raise alone
 
 
-class Background(Protocol):
+class Background(NamedTuple):
     """A group of background tasks. A failing task cancels the others, and its exception propagates from the block."""
 
-    def start_soon(self, work: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any) -> object:
-        """Run ``work`` in a new task."""
-
-    def cancel(self) -> None:
-        """Cancel all tasks of the group."""
-
-
-class _TrioGroup:
-    """The Trio implementation of ``Background``."""
-
-    def __init__(self, tasks: TaskGroup) -> None:
-        self._tasks = tasks
-
-    def start_soon(self, work: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any) -> object:
-        return self._tasks.start_soon(work, *args)
-
-    def cancel(self) -> None:
-        self._tasks.cancel_scope.cancel()
+    start_soon: Callable[..., object]
+    """Runs an async function with the given arguments in a new task."""
+    cancel: Callable[[], None]
+    """Cancels all tasks of the group."""
 
 
 def loop_getter() -> Callable[[], object]:
@@ -72,12 +58,12 @@ async def background() -> AsyncIterator[Background]:
     """Open a ``Background`` group inside a client task. The body of the block must only start tasks, not wait."""
     if on_trio():
         async with task_group() as tasks:
-            yield _TrioGroup(tasks)
+            yield Background(tasks.start_soon, tasks.cancel_scope.cancel)
     else:
         from trioquorum.client.asyncio_tasks import Group
 
         async with Group() as group:
-            yield group
+            yield Background(group.start_soon, group.cancel)
 
 
 def beside(
