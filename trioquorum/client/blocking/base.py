@@ -41,11 +41,20 @@ class _Recipe(Generic[R]):
     def _create_in(self, thread: ClientThread) -> R:
         return thread.call(partial(self._create, self._client._view(thread.client)))
 
+    def _get_or_create(self, thread: ClientThread) -> R:
+        """Return the async recipe of this object. Called in the Trio thread, so concurrent calls agree."""
+        if self._created is None or self._created[0] is not thread:
+            self._created = thread, self._create(self._client._view(thread.client))
+        return self._created[1]
+
     def _recipe_for_thread(self, thread: ClientThread) -> R:
-        created = self._created
-        if created is None or created[0] is not thread:
-            self._created = created = thread, self._create_in(thread)
-        return created[1]
+        if (created := self._created) is not None and created[0] is thread:
+            return created[1]
+        return thread.call(partial(self._get_or_create, thread))
+
+    def _run(self, call: Callable[[R], Awaitable[T]]) -> T:
+        thread = self._shared.running()
+        return thread.run(partial(call, self._recipe_for_thread(thread)))
 
 
 def _wrap_recipe_method(
@@ -54,8 +63,7 @@ def _wrap_recipe_method(
     """Wrap an async method of a recipe."""
 
     def call(self: _Recipe[Any], /, *args: Any, **options: Any) -> T:
-        thread = self._shared.running()
-        return thread.run(partial(method, self._recipe_for_thread(thread), *args, **options))
+        return self._run(lambda recipe: method(recipe, *args, **options))
 
     return cast("Callable[Concatenate[Any, P], T]", update_wrapper(call, method))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic, TypeVar, overload
@@ -210,10 +210,6 @@ class Counter(_Recipe[recipes.Counter[Number]]):
     def __init__(self, client: Client, path: str, *, default: Any = 0) -> None:
         super().__init__(client, lambda it: recipes.Counter(it, path, default=default))
         self._path = path
-
-    def _run(self, call: Callable[[recipes.Counter[Number]], Awaitable[T]]) -> T:
-        thread = self._shared.running()
-        return thread.run(partial(call, self._recipe_for_thread(thread)))
 
     def value(self, *, timeout: float | None = None) -> Number:
         """Read the current value."""

@@ -9,7 +9,6 @@ from trioquorum.client import recipes
 from trioquorum.client.blocking.base import _handle, _Recipe, _wait_for, _wrap_context_manager, _wrap_recipe_method
 from trioquorum.client.blocking.blocks import Block, in_thread
 from trioquorum.client.blocking.client import Client
-from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.core import noop
 from trioquorum.client.recipes.handles import LockHandle
 
@@ -67,7 +66,6 @@ class Queue(_Recipe[recipes.Queue]):
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.Queue(it, path))
         self._stopping = False
-        self._running: tuple[ClientThread, recipes.Queue] | None = None
 
     put = _wrap_recipe_method(recipes.Queue.put)
     put_all = _wrap_recipe_method(recipes.Queue.put_all)
@@ -83,7 +81,7 @@ class Queue(_Recipe[recipes.Queue]):
         adapted = in_thread(thread, work, _entry, is_job=True)
 
         async def run() -> None:
-            queue = self._shared_queue(thread)
+            queue = self._get_or_create(thread)
             if self._stopping:
                 queue.stop()
             try:
@@ -93,17 +91,11 @@ class Queue(_Recipe[recipes.Queue]):
 
         thread.run(run)
 
-    def _shared_queue(self, thread: ClientThread) -> recipes.Queue:
-        """Return the async queue of all ``run`` calls. Called in the Trio thread, so concurrent calls agree."""
-        if self._running is None or self._running[0] is not thread:
-            self._running = thread, self._create(self._client._view(thread.client))
-        return self._running[1]
-
     def stop(self) -> None:
         """Make this object's ``run`` calls return after their current entry; safe in a signal handler or a job."""
         self._stopping = True
-        if (running := self._running) is not None:
-            running[0].call_soon(lambda: running[1].stop() if self._stopping else None)
+        if (created := self._created) is not None:
+            created[0].call_soon(lambda: created[1].stop() if self._stopping else None)
 
 
 class TimedLease(_Recipe[recipes.TimedLease]):

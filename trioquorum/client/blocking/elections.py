@@ -21,7 +21,6 @@ from trioquorum.client.blocking.base import (
 from trioquorum.client.blocking.blocks import BlockActivity, current_blocks, in_thread
 from trioquorum.client.blocking.client import Client
 from trioquorum.client.blocking.interrupts import ActivityBlock, InterruptSafeContext
-from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.waiters import Names
@@ -82,15 +81,6 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
         _Recipe.__init__(self, client, lambda it: recipes.Election(it, path, identifier=identifier, names=names))
         InterruptSafeContext.__init__(self)
         self._candidacy: Candidacy | None = None
-
-    def _recipe_for_thread(self, thread: ClientThread) -> recipes.Election:
-        def get_or_create() -> recipes.Election:  # In the Trio thread, so that ``close`` finds all concurrent runs.
-            if self._created is None or self._created[0] is not thread:
-                self._created = thread, self._create(self._client._view(thread.client))
-            return self._created[1]
-
-        created = self._created
-        return created[1] if created is not None and created[0] is thread else thread.call(get_or_create)
 
     @property
     def is_leader(self) -> bool:
