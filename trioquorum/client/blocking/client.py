@@ -27,30 +27,18 @@ T = TypeVar("T")
 
 
 def _wrap_client_method(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]], *, as_task: bool = False
 ) -> Callable[Concatenate[Client, P], T]:
-    """Wrap an async method that needs one reply; with ``parents`` or ``recursive`` it runs as a task."""
+    """Wrap an async method. A call that sends several requests, as with ``parents`` or ``recursive``, needs a task."""
 
     def call(self: Client, /, *args: Any, **options: Any) -> T:
         if any(map(callable, args)):
             args = self._as_callbacks(args)
         if options:
             options = dict(zip(options, self._as_callbacks(options.values()), strict=True))
-            if options.get("parents") or options.get("recursive"):
-                return self._shared.run(partial(method, self._client, *args, **options))
+        if as_task or options.get("parents") or options.get("recursive"):
+            return self._shared.run(partial(method, self._client, *args, **options))
         return run_without_suspending(method(self._direct_client, *args, **options))
-
-    return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
-
-
-def _task(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Client, P], T]:
-    """Wrap an async method that sends several requests, and so runs as a task."""
-
-    def call(self: Client, /, *args: Any, **options: Any) -> T:
-        args, options = self._as_callbacks(args), dict(zip(options, self._as_callbacks(options.values()), strict=True))
-        return self._shared.run(partial(method, self._client, *args, **options))
 
     return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
 
@@ -161,7 +149,7 @@ class Client:
 
     create = _wrap_client_method(AsyncClient.create)
     create2 = _wrap_client_method(AsyncClient.create2)
-    ensure = _task(AsyncClient.ensure)
+    ensure = _wrap_client_method(AsyncClient.ensure, as_task=True)
     delete = _wrap_client_method(AsyncClient.delete)
     set = _wrap_client_method(AsyncClient.set)
     set_acl = _wrap_client_method(AsyncClient.set_acl)
@@ -174,8 +162,8 @@ class Client:
     get_acl = _wrap_client_method(AsyncClient.get_acl)
     get_config = _wrap_client_method(AsyncClient.get_config)
     sync = _wrap_client_method(AsyncClient.sync)
-    add_watch = _task(AsyncClient.add_watch)
-    remove_watch = _task(AsyncClient.remove_watch)
+    add_watch = _wrap_client_method(AsyncClient.add_watch, as_task=True)
+    remove_watch = _wrap_client_method(AsyncClient.remove_watch, as_task=True)
     remove_watches = _wrap_client_method(AsyncClient.remove_watches)
     reconfig = _wrap_client_method(AsyncClient.reconfig)
     add_auth = _wrap_client_method(AsyncClient.add_auth)
