@@ -21,6 +21,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
@@ -182,7 +183,8 @@ class ClientThread:
             try:
                 with scope:
                     return await work()
-                raise self.closed_error() if self.closing and not in_job else _lost_error()
+                lost = RequestFailed(Code.SESSIONEXPIRED, "", "a lock that the caller held is lost")
+                raise self.closed_error() if self.closing and not in_job else lost
             finally:
                 self._tasks -= 1
                 self.on_close.discard(scope.cancel)
@@ -372,20 +374,12 @@ class SharedClient:
         return self.running().call(function)
 
 
-def _lost_error() -> RequestFailed:
-    return RequestFailed(Code.SESSIONEXPIRED, "", "a lock that the caller held is lost")
-
-
 class _DirectSession:
     """Stands in for the ``Session`` in calls that need one reply: the calling thread sleeps until it arrives."""
 
     def __init__(self, session: Session, thread: ClientThread) -> None:
         self._session = session
         self._thread = thread
-
-    @property
-    def core(self) -> Core:
-        return self._session.core
 
     @property
     def owns_nodes(self) -> bool:
@@ -468,7 +462,8 @@ class _CallbackThread:
 
     def wrap(self, function: Callable[..., object]) -> _Callback:
         require_sync(function, "a callback")
-        return _Callback(self, function)
+        key = id(function) if getattr(function, "__hash__", None) is None else function
+        return _Callback(key, partial(self.put, function))
 
     def put(self, function: Callable[..., object], args: tuple[object, ...]) -> None:
         overflowing = self._pending.qsize() >= CALLBACKS_PENDING_MAX
@@ -483,22 +478,15 @@ class _CallbackThread:
         self._pending.put(None)
 
 
+@dataclass(frozen=True)
 class _Callback:
     """Forwards calls to a function in a ``_CallbackThread``. Wrappers of the same function are equal."""
 
-    def __init__(self, callbacks: _CallbackThread, function: Callable[..., object]) -> None:
-        self._callbacks = callbacks
-        self._function = function
-        self._key = id(function) if getattr(function, "__hash__", None) is None else function
+    key: object
+    put: Callable[[tuple[object, ...]], None] = field(compare=False)
 
     def __call__(self, *args: object) -> None:
-        self._callbacks.put(self._function, args)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Callback) and other._key == self._key
-
-    def __hash__(self) -> int:
-        return hash(self._key)
+        self.put(args)
 
 
 _OPEN: Final[set[ClientThread]] = set()
