@@ -101,7 +101,7 @@ class Connection(AbstractAsyncContextManager[Client]):
 
     async def __aenter__(self) -> Client:
         self._block = self._opened(alone=False)
-        return (await self._block.__aenter__())[1]
+        return await self._block.__aenter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -115,19 +115,19 @@ class Connection(AbstractAsyncContextManager[Client]):
             ConnectFailed: no session was established within the connect timeout.
         """
         block = self._opened(alone=True)
-        session, client = await block.__aenter__()
-        session.lifecycle.stop = partial(block.__aexit__, None, None, None)
+        client = await block.__aenter__()
+        client.shared_session.lifecycle.stop = partial(block.__aexit__, None, None, None)
         return client
 
     @asynccontextmanager
-    async def _opened(self, *, alone: bool) -> AsyncIterator[tuple[Session, Client]]:
+    async def _opened(self, *, alone: bool) -> AsyncIterator[Client]:
         session = self._session()
         async with beside(session.lifecycle.run, session.lifecycle.leave, session.lifecycle.on_cancelled, alone=alone):
             with session.deferring_listeners():  # A task that ``on_state`` starts must find the client assigned.
                 await (session.wait_connected(self._timeout_s) if self._wait else session.lifecycle.started.wait())
             if self._follow_members:
                 session.lifecycle.go_on(partial(follow_members, session))
-            yield session, Client(session, self._chroot)
+            yield Client(session, self._chroot)
 
 
 def connect(
