@@ -275,7 +275,7 @@ def test_an_idle_worker_stops_at_once_and_can_run_again(zookeeper):
         queue.run(done.append)
         runs = [pool.submit(queue.run, done.append) for _ in range(2)]
         queue.put(b"job")
-        wait_until("both run", lambda: done and queue._running[1]._runs == 2)
+        wait_until("both run", lambda: done and queue._created[1]._runs == 2)
         queue.stop()
         assert ([run.result(20) for run in runs], done) == ([None, None], [b"job"])
 
