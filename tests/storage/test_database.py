@@ -529,8 +529,37 @@ async def test_replace_starts_new_log_file() -> None:
         assert "log.200000002" in disk.files
         # And the hole between both is not served to others.
         assert await db.read_log(E1 + 1) == []
-        assert [event.zxid for event in heard.of(LogUnusable)] == [E1 + 1]
+        assert not heard.of(LogUnusable)  # No file is missing.
         assert [zxid for zxid, _ in await db.read_log(E2 + 2)] == [E2 + 2]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("fault", [None, "missing", "damaged"])
+@pytest.mark.parametrize("received", [E1 + 9, E2, E2 + 5])
+async def test_only_real_damage_makes_the_log_unusable(received: int, fault: str | None) -> None:
+    """A gap before a leader's snapshot is normal. No warning advises --resync, since a leader has the whole tree."""
+    disk = MemoryDisk(directory({0: DataTree()}, [E1 + 1, E1 + 2]))
+    await (await load(disk)).replace(stream(tree_of(E1 + 1)), received)
+    heard = Heard()
+    db = await load(disk, heard=heard)
+    db.digests.exact = True  # These transactions carry no digest, which would show that.
+    async with trio.open_nursery() as nursery:
+        await nursery.start(db.log_writer.run)
+        for zxid in range(E3 + 1, E3 + 7):
+            append(db, zxid)
+            await db.log_writer.drained()
+            commit(db, zxid)
+            if zxid % 2 == 0:
+                await db.take_snapshot()
+        if fault == "missing":
+            await disk.remove("log.300000003")
+        elif fault == "damaged":
+            await disk.write_atomic("log.300000003", b"junk" + (await disk.read("log.300000003"))[4:])
+        assert await db.read_log(E1 + 1) == []
+        assert not heard.of(LogUnusable)
+        assert len(await db.read_log(E3 + 1)) == (0 if fault else 6)
+        assert [event.zxid for event in heard.of(LogUnusable)] == ([E3 + 1] if fault else [])
+        assert not any("--resync" in event.reason for event in heard.of(LogUnusable))
         nursery.cancel_scope.cancel()
 
 

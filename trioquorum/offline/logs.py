@@ -23,7 +23,7 @@ from trioquorum.storage.completeness import COMPLETE_FILE, encode_complete
 from trioquorum.storage.disk import LOCK_FILE, Disk, sync_directory
 from trioquorum.storage.layout import Layout, find_layout
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, Stop, follows, previous_zxid
-from trioquorum.storage.retention import compact, has_digest, purge as purge_folders
+from trioquorum.storage.retention import compact, purge as purge_folders, was_logged
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader, TxnLog
 from trioquorum.wire.txn import Txn, decode_txn
@@ -169,10 +169,8 @@ async def _report_missing_logs(files: Sequence[Path], reports: Sequence[FileRepo
         if not any(zxid_counter(zxid) for zxid, _ in inside):
             continue
         span = f"the transactions after {after:#x} up to {inside[-1][0]:#x}"
-        was_logged = not follows(inside[0][0], after) and (is_ours or not zxid_epoch(inside[-1][0]))
-        for zxid, name in inside:
-            was_logged = was_logged and await has_digest(folder, name, zxid)  # type: ignore[arg-type]  # it reads only
-        if was_logged:
+        can_tell = is_ours or not zxid_epoch(inside[-1][0])
+        if can_tell and await was_logged(folder, after, inside):  # type: ignore[arg-type]  # it reads only
             report.problem = f"the log with {span} is missing"
         elif start == report.first_zxid:
             report.note = f"{span} are only in a snapshot"

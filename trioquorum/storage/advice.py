@@ -108,6 +108,12 @@ class Diagnosis(str):  # noqa: SLOT000  (a subclass of str cannot have slots wit
         diagnosis.problem, diagnosis.remedy, diagnosis._details = problem, remedy, details
         return diagnosis
 
+    @property
+    def gap(self) -> range | None:
+        """The zxids that the log skips, if that is the problem."""
+        gap = self._details.get("gap")
+        return gap if isinstance(gap, range) else None
+
     def adapt(self, *, is_sole_copy: bool) -> "Diagnosis":
         """Return the same diagnosis, worded for a server that has the only copy of its data or for a member."""
         return Diagnosis(self.problem, self.remedy, is_sole_copy=is_sole_copy, **self._details)

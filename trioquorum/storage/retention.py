@@ -30,7 +30,7 @@ from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import Events, FilesPurged, SnapshotSkipped
 from trioquorum.storage.compression import method_from_name, unpacker
 from trioquorum.storage.disk import Disk, PurgeableDisk
-from trioquorum.storage.log_format import HEADER
+from trioquorum.storage.log_format import HEADER, follows
 from trioquorum.storage.snapshot_files import (
     LOG,
     PARSE_BYTES,
@@ -162,6 +162,18 @@ async def verify_snapshot(disk: PurgeableDisk, name: str, zxid: int) -> int:
     if own_zxid < zxid:  # ZooKeeper writes the zxid at which it finished, which may be later.
         raise CorruptSnapshot(f"it is the snapshot of {own_zxid:#x}")
     return int(max(own_zxid, digest_zxid if digest_mark == _SEAL_MARK else 0))
+
+
+async def was_logged(disk: PurgeableDisk, after: int, snapshots: Sequence[tuple[int, str]]) -> bool:
+    """Return True if this server once logged a gap that begins at zxid ``after`` and contains ``snapshots``.
+
+    It did unless one of them was restored, which takes the next zxid, or was received from a leader.
+    """
+    await trio.lowlevel.checkpoint()
+    for zxid, name in snapshots:
+        if follows(zxid, after) or not await has_digest(disk, name, zxid):
+            return False
+    return True
 
 
 async def has_digest(disk: PurgeableDisk, name: str, zxid: int) -> bool:

@@ -268,7 +268,7 @@ class LogReader:
 
 def _gap_error(last: int, zxid: int, name: str) -> CorruptLog:
     problem = f"the log has nothing between {last:#x} and {zxid:#x}, which is in {name}"
-    return CorruptLog(Diagnosis(problem, Remedy.RESTORE_FILES, files="the missing file"))
+    return CorruptLog(Diagnosis(problem, Remedy.RESTORE_FILES, files="the missing file", gap=range(last + 1, zxid)))
 
 
 # Writing
