@@ -85,6 +85,21 @@ def test_serve_and_check_choose_the_same_membership(name, versions, pending, tmp
     assert again.committed.text() == chosen.text()
 
 
+@pytest.mark.parametrize("voters", [STORED, (*STORED, "d")])
+@pytest.mark.parametrize("hosts", [("a", "b", "z"), ("a", "y", "z")])
+async def test_overridden_addresses_in_a_static_file_are_reported(hosts, voters, tmp_path):
+    file = write_files(tmp_path, lines(*hosts))
+    edited, stored = file.read_text(), versioned(lines(*voters), SECOND)
+    members, events = await start(load_zoo_cfg(file)[0], MemoryDisk({"membership": stored.text().encode()}))
+    await members.adopt(stored)
+    # A file with other voters could elect a second leader, so it is always rewritten.
+    is_kept, path = voters == STORED, str(tmp_path / "version-2" / "membership")
+    assert (file.read_text() == edited) == is_kept
+    assert [path in warning.reason for warning in warnings_in(events)] == [True] * is_kept
+    await members.activate(versioned(lines(*voters, "e"), THIRD), 2, None)
+    assert load_zoo_cfg(file)[0].quorum_config().version == THIRD
+
+
 @pytest.mark.parametrize(("hosts", "dialled"), [(("x", "y", "z"), "yz"), (("a", "b", "c"), "bcde")])
 async def test_copy_with_fewer_voters_does_not_dial_the_original(hosts, dialled, tmp_path):
     members, _ = await start(load_zoo_cfg(write_files(tmp_path, lines(*hosts)))[0])

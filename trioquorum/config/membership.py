@@ -8,6 +8,9 @@ steps:
    ZooKeeper. Its quorums are those of the stored membership, so no committed transaction can be lost.
 2. A stored membership that shares no address with the file is refused. Either of them could be the outdated one.
 
+After a reconfiguration, a file without a version that gives the same voters other addresses may be stale or edited
+(``may_be_edited``). The stored membership wins, but the file is not overwritten, and a warning says how to make it win.
+
 ``serve`` applies the rule before it binds a port or rewrites a file, and ``check`` applies it too. A peer without a
 configuration file, such as one of ``cluster()``, always uses the higher version.
 """
@@ -44,6 +47,11 @@ def choose_membership(config: ServerConfig, newest: MembershipState) -> Membersh
     return newest
 
 
+def may_be_edited(listed: QuorumConfig, committed: QuorumConfig) -> bool:
+    """Return True if the addresses ``listed`` in a file may be newer than the ``committed`` ones that override them."""
+    return not listed.version and listed.has_same_quorums(committed) and _has_moved_member(listed, committed)
+
+
 def describe_override(config: ServerConfig, committed: QuorumConfig) -> str:
     """Return the warning that ``committed`` overrides the servers in the configuration file, with both remedies."""
     return (
@@ -58,8 +66,9 @@ def _describe_stored(config: ServerConfig) -> str:
 
 def _describe_move(stored: QuorumConfig) -> str:
     return (
-        f"stop all servers, list the voters {sorted(stored.voters)} in every configuration file, and remove "
-        f"{DATA_FOLDER}/membership and {DATA_FOLDER}/membership.next on each"
+        f"stop all servers, list the voters {sorted(stored.voters)} with their new addresses in every configuration "
+        f"file (or its dynamicConfigFile), and remove {DATA_FOLDER}/membership and "
+        f"{DATA_FOLDER}/membership.next on each"
     )
 
 

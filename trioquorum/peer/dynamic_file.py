@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from trioquorum.config import ServerConfig
-from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members
+from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members, may_be_edited
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
 from trioquorum.transport import Address
@@ -40,6 +40,7 @@ class ConfigFiles:
         self._unwritten: Callable[[], None] | None = None
         self._state = MembershipState(self._listed, self._listed)
         self._reported: tuple[int, int] | None = None
+        self._kept_under: int | None = None  # the committed version under which edited files are left as they are
         # A hung write leaks its thread, so later writes wait for it instead of overtaking it.
         self._one_thread = trio.CapacityLimiter(1)
         if self.rewritable:  # Import at startup: a running server may be unable to open the module.
@@ -63,19 +64,25 @@ class ConfigFiles:
 
         return parse_config(self._source.proposal) if next_dynamic_file(self._source.path).exists() else None
 
+    def protect_edits(self, committed: QuorumConfig) -> None:
+        """At startup, leave files that may have been edited as they are, until the next reconfiguration."""
+        if may_be_edited(self._listed, committed):
+            self._kept_under = committed.version
+
     def warn_if_stale(self, committed: QuorumConfig) -> None:
         """Warn if the files list other members than ``committed``, and are not going to be rewritten."""
         if self._source is None or self._lists(committed):
             return
-        if self.rewritable and committed.version > self._listed.version:
+        if self.rewritable and committed.version > self._listed.version and committed.version != self._kept_under:
             return  # ``update`` rewrites the files, or reports why it cannot.
         reason = f"the file is stale: {_RISK}; {describe_override(self._config, committed)}"
         self._events.emit(MembershipKept(version=committed.version, file=str(self._source.path), reason=reason))
 
     async def update(self, state: MembershipState, clients: tuple[Address, ...]) -> None:
         """Write ``state``, under which this peer has the client addresses ``clients``. A failure is only reported."""
-        if self._source is None or not self.rewritable:
+        if self._source is None or not self.rewritable or state.last_seen.version == self._kept_under:
             return  # noqa: ASYNC910  (no checkpoint: a peer without files must not yield here)
+        self._kept_under = None
         self._state = MembershipState(*map(self._with_host_names, state))
         self._unwritten = partial(self._rewrite, self._source.path, self._state, self._config.member(), clients)
         await self._write()

@@ -96,6 +96,7 @@ class Members:
             await self._stored.propose(proposal)
             if self.pending:
                 self._events.emit(_membership_event(MembershipProposed, self.last_seen))
+        self.files.protect_edits(self.committed)
         self.files.warn_if_stale(self.committed)
         await self._update_files(self.state)
 
