@@ -71,6 +71,8 @@ class Core:
         self._login = login
         self._exchange: DigestClient | None = None
         self.state = State.CONNECTING
+        self.end_reason = ""
+        """The driver's explanation of why the session has ended for good, if the error code is not enough."""
         self.session = 0
         self.password = _NO_PASSWORD
         self.timeout_ms = timeout_ms
@@ -123,7 +125,7 @@ class Core:
     def require_session(self) -> None:
         """Raise ``RequestFailed`` with SESSIONEXPIRED or AUTHFAILED if the session has ended."""
         if self.state.ended:
-            raise RequestFailed(_ENDED[self.state])
+            raise RequestFailed(_ENDED[self.state], "", self.end_reason)
 
     @property
     def asked(self) -> int:

@@ -74,7 +74,9 @@ async def _wait_while(handle: LockHandle, is_used: Callable[[float], bool]) -> N
     while is_used(waited_s := anyio.current_time() - began):
         if waited_s >= WARN_AFTER_S and not warned:
             warned = True
-            LOGGER.warning("%s is not released yet, because a thread or task may still work under it", handle.path)
+            problem = "%s is not released yet, because a thread or task that started under it may still run; %s"
+            advice = "stop that work before the release, or start it outside the lock"
+            LOGGER.warning(problem, handle.path, advice)
         await anyio.sleep(delay_s)
         delay_s = min(2 * delay_s, POLL_S_MAX)
 
