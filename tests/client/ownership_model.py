@@ -99,6 +99,12 @@ def block_exit(party, block):
     return ([None] + [each for each in later if each.held and not each.is_block])[-1]
 
 
+def give_up_lost(party):
+    """A party that reads False from ``is_acquired``, or makes another attempt, gives up its own lost ``acquire``s."""
+    for claim in party.attempts:
+        claim.abandoned |= claim.held and claim.lost and not claim.is_block and claim.party is party
+
+
 def does_call_fail(party, *, own_client):
     """What a loss affects with the blocking client. The async one cancels a lost block instead, and fails no call."""
     active = [each for each in party.scopes if each.is_active]
@@ -273,14 +279,22 @@ class Program:
 
         await self.until(znodes_match, lambda: "a znode has outlived its claim and its threads")
 
+    def is_free(self):
+        return sum(each.has_znode for each in self.claims) < self.capacity
+
     def record(self, party, maker, *, is_block, value):
         """Sentence 1. ``maker`` is the code that has made the attempt, which ``party`` may have submitted."""
+        was_free = self.is_free()
+        give_up_lost(party)
         if self.is_blocking and does_call_fail(maker, own_client=True):
             assert value is EXPIRED
             value = False
         else:
             assert value not in (EXPIRED, AMBIGUOUS)
-            assert bool(value) == (sum(each.has_znode for each in self.claims) < self.capacity)
+            assert bool(value) in (
+                was_free,
+                self.is_free(),
+            )  # An attempt does not wait for the znodes that it gives up.
         claim = Claim(party, is_block, value, held=bool(value), just_failed=not value)
         for record in (self.claims, party.attempts, maker.scopes):
             record.append(claim)
@@ -405,8 +419,8 @@ class Program:
     async def is_acquired(self, party, actor):
         claim = ([None] + [each for each in party.attempts if each.held])[-1]
         assert await actor.call(lambda: self.lock.is_acquired) is (claim is not None and not claim.lost)
-        if claim is not None and claim.lost and not claim.is_block and claim.party is party:
-            claim.abandoned = True
+        if claim is not None and claim.lost:
+            give_up_lost(party)
 
     async def start_thread(self, party, actor):
         way, worker = self.choose("handle.run", *(() if self.is_blocking else ("anyio", "native"))), Worker()

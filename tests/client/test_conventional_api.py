@@ -42,8 +42,9 @@ def test_with_acquire_and_release(backend, server, path):
             assert lock.fencing_token == handle.fencing_token == handle.token > first
             assert (blocking.Holding(handle), blocking.Holding(handle).lost) == (handle, False)
             assert pickle.loads(pickle.dumps(handle)) == handle
-            with pytest.raises(RuntimeError, match="would deadlock"):
-                await api.do(lock.acquire())
+            if name != "semaphore":  # It waits, because a job may release the caller's lease.
+                with pytest.raises(RuntimeError, match="would deadlock"):
+                    await api.do(lock.acquire())
             assert [await api.do(lock.release()) for _ in range(2)] == [True, False]
             assert (handle.lost, lock.is_acquired) == (True, False)
             with pytest.raises(RuntimeError, match="outside any lock"):

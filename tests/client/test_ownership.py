@@ -8,12 +8,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context
+from functools import partial
 
 import anyio
 import pytest
 import trio
 
-from tests.client.cells import BACKENDS, run_on
+from tests.client.cells import BACKENDS, run_on, run_without_suspending
 from tests.client.test_lease import simulated
 from tests.client.test_runtime import SOON_S, abandoned_job, until
 from tests.kit.processes import wait_until
@@ -240,3 +241,65 @@ def test_jobs_that_start_after_the_block_do_not_keep_its_lock(to_thread, server,
 
     handles = []
     asyncio.run(main())
+
+
+SINGLE_HOLDER = {
+    "lock": lambda api, path: api.r.Lock(api.client, path),
+    "multilock": lambda api, path: api.r.MultiLock(api.client, [path]),
+    "semaphore": lambda api, path: api.r.Semaphore(api.client, path, 1),
+}
+
+
+@realtime
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("kind", SINGLE_HOLDER)
+@pytest.mark.parametrize("is_block", [True, False], ids=["with", "acquire"])
+def test_the_next_attempt_gives_up_a_lost_acquire(is_block, kind, backend, server, path):
+    async def main(api):
+        lock = SINGLE_HOLDER[kind](api, path)
+        lost = await api.do(lock.acquire())
+        lapse = partial(getattr(api.client, "_client", api.client).shared_session.lease.lose_holds, "it has lapsed")
+        api.client._shared.call(lapse) if backend == "threads" else lapse()
+        if is_block:
+            async with api.enter(lock):
+                assert lock.is_acquired
+        else:
+            assert await api.do(lock.release(await api.do(lock.acquire())))
+        assert await api.do(api.client.get_ephemerals()) == []
+        with pytest.raises(SessionExpiredError):
+            await api.do(lock.release(lost))
+
+    run_on(backend, server.hosts, main)
+
+
+@realtime
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_dispatcher_waits_for_a_lease_that_its_job_releases(backend, server, path):
+    async def main(api):
+        async def job():
+            while not await api.do(api.client.get_ephemerals(f"{path}-__lock__")):
+                await api.sleep(0.01)
+            await api.sleep(0.1)  # The dispatcher finds no free lease meanwhile.
+            await api.do(semaphore.release(handles[0]))
+
+        semaphore = api.r.Semaphore(api.client, path, 2)
+        handles = [await api.do(semaphore.acquire()) for _ in range(2)]
+        if backend == "threads":
+            threading.Thread(target=run_without_suspending, args=(job(),), daemon=True).start()
+        else:
+            api.client.go_on(job)
+        handles.append(await api.do(semaphore.acquire()))
+        assert [await api.do(semaphore.release(each)) for each in handles] == [False, True, True]
+
+    run_on(backend, server.hosts, main)
+
+
+@realtime
+def test_a_session_that_is_not_renewed_says_why(server, path):
+    with blocking.Client(server.hosts) as owner:
+        owner.create(path, ephemeral=True)
+        server.expire(owner.session)
+        wait_until("the session has expired", lambda: owner.state.ended)
+        with pytest.raises(SessionExpiredError, match=r"ephemeral znodes.*renew=True"):
+            owner.exists(path)
+        assert "renew=True" in owner.failure

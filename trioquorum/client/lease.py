@@ -187,6 +187,7 @@ class Hold:
         self.on_gone: set[Callable[[], object]] = set()
         self.claim: tuple[object, Claim] | None = None
         """The identity of the lock object through which ``release`` can end the hold, and its claim there."""
+        self.is_semaphore_lease = False
         self.users: set[object] = set()
         """One token for each task or thread that works under the hold. Any thread may add and remove its own."""
         self.executor_calls: set[object] = set()

@@ -102,9 +102,9 @@ class BlockScope(HandleScope):
     def __init__(self, block: Block, claim: Claim | None = None) -> None:
         super().__init__(claim)
         self.block = block
-        self.handles, self.paths = block.held, {handle.path for handle in block.held}
-        self.is_bare = claim is not None and not claim.is_block
-        """True for the code after an ``acquire``, which has no visible end."""
+        self.handles = block.held
+        for handle in block.held:
+            self._add_path(handle)
 
     @property
     def is_active(self) -> bool:

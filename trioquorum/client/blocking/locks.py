@@ -100,7 +100,7 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
         """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
 
         A thread cannot be cancelled, so a cancelled ``to_thread(lock.acquire)`` continues, and may acquire the lock
-        later. Pass ``timeout``, or use the async client.
+        later. Pass ``timeout``, or use the async client. The caller's next attempt on this object gives up a lost lock.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.

@@ -30,6 +30,10 @@ def handles_in(value: Any) -> list[LockHandle]:
     return list(value.values()) if isinstance(value, Mapping) else [value]
 
 
+def _is_lost(tenure: Tenure) -> bool:
+    return any(handle.lost for handle in tenure.handles)
+
+
 class SharedLock(Generic[W]):
     """The base of both clients' lock objects, which any number of tasks or threads may share."""
 
@@ -39,15 +43,15 @@ class SharedLock(Generic[W]):
     def is_acquired(self) -> bool:
         """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it.
 
-        Unlike kazoo's, it is False in unrelated threads and tasks. A caller of ``acquire`` that reads False here has no
-        reason to call ``release``, so its lost lock is given up, and no longer makes calls fail.
+        Unlike kazoo's, it is False in unrelated threads and tasks, and in later jobs of a thread pool. Such code keeps
+        the handle instead, reads ``handle.lost``, and calls ``release(handle)``. A caller of ``acquire`` that reads
+        False here has no reason to call ``release``, so its lost lock is given up, and no longer makes calls fail.
         """
-        if (own := self._claims.find_own()) is None:
+        own = self._claims.find_own()
+        if own is not None and _is_lost(own):
+            self._claims.give_up_lost()
             return False
-        is_lost = any(handle.lost for handle in own.handles)
-        if is_lost and not own.claim.is_block and own.claim.holder.is_current():
-            own.abandon()
-        return not is_lost
+        return own is not None
 
     @property
     def fencing_token(self) -> int | None:
@@ -68,9 +72,17 @@ class Claims(Generic[W]):
 
     def begin(self, *, is_block: bool) -> Claim:
         """Record a new attempt of the running code."""
+        self.give_up_lost()
         claim = Claim(party := current_party(), is_block=is_block)
         record_attempt(self, party, claim)
         return claim
+
+    def give_up_lost(self) -> None:
+        """Give up the caller's own lost ``acquire`` claims, because it has shown that it no longer relies on them."""
+        for claim in recorded_attempts(self):
+            _, tenure = self._tenures.get(claim, (0, None))
+            if tenure is not None and not claim.is_block and _is_lost(tenure) and claim.holder.is_current():
+                tenure.abandon()
 
     def hold(self, tenure: W) -> None:
         """Record that the attempt has succeeded."""

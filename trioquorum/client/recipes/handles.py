@@ -148,9 +148,19 @@ class HandleScope(Scope):
     def add(self, handle: LockHandle) -> HandleScope:
         """Add ``handle``, whose release then waits for the threads that this scope's code starts."""
         self.handles += (handle,)
-        self.paths.add(handle.path)
+        self._add_path(handle)
         get_hold(handle).scopes.add(self)
         return self
+
+    @property
+    def is_bare(self) -> bool:
+        """True for the code after an ``acquire``, which has no visible end."""
+        return self.claim is not None and not self.claim.is_block
+
+    def _add_path(self, handle: LockHandle) -> None:
+        # A dispatcher acquires leases that its jobs release, so waiting for another one is no deadlock.
+        if not (self.is_bare and get_hold(handle).is_semaphore_lease):
+            self.paths.add(handle.path)
 
 
 def held_handles() -> list[LockHandle]:

@@ -73,7 +73,8 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> Coroutine[Any, Any, V | Literal[False]]:
         """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
 
-        Unlike a block, the caller is not cancelled when the lock is lost, and has to check the handle.
+        Unlike a block, the caller is not cancelled when the lock is lost, and has to check the handle. Its next attempt
+        on this object gives up a lost lock.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
