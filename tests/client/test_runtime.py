@@ -267,3 +267,44 @@ def test_an_unknown_with_statement_is_reported_once_and_blocks_still_work(client
         with lock as handle:
             assert lock.is_acquired
         assert (handle.lost, reports()) == (True, 1)
+
+
+COLLECTS_DURING_A_PROBE = """
+import gc, sys, threading, time, trio
+from trioquorum.runtime.workers import find_jobs
+
+deep, unwind, shallow = threading.Event(), threading.Event(), threading.Event()
+
+def descend(depth):
+    return descend(depth - 1) if depth else (deep.set(), unwind.wait())
+
+def work():
+    descend(800)
+    shallow.set()
+    time.sleep(60)
+
+def on_collection(*_):  # Like a finalizer that releases the GIL
+    if sys._getframe(1).f_globals["__name__"] == "trioquorum.runtime.parties":
+        unwind.set()
+        shallow.wait()
+
+async def main():
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(lambda: trio.to_thread.run_sync(work, abandon_on_cancel=True))
+        while not deep.is_set():
+            await trio.sleep(0.001)
+        gc.collect()
+        gc.set_threshold(100)
+        gc.callbacks.append(on_collection)
+        assert find_jobs()
+        gc.callbacks.clear()
+        tasks.cancel_scope.cancel()
+
+trio.run(main)
+assert gc.isenabled()
+"""
+
+
+def test_a_worker_may_return_during_a_garbage_collection_in_the_probe():
+    done = subprocess.run([sys.executable, "-c", COLLECTS_DURING_A_PROBE], capture_output=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr.decode()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import dis
+import gc
+import operator
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
@@ -59,7 +62,7 @@ class Party:
             return task is None or (task.done() if hasattr(task, "done") else task.coro.cr_frame is None)
         if self._job is None or not self._thread.is_alive():
             return not self._thread.is_alive()
-        stack = list(walk_stack(sys._current_frames().get(self._thread.ident or 0)))
+        stack = read_stack(call_without_gc(sys._current_frames).get(self._thread.ident or 0))
         # A job delivers its result before its frame returns.
         return self._job not in stack or module_of(stack[stack.index(self._job) - 1]) == "concurrent.futures._base"
 
@@ -75,24 +78,43 @@ def _current_task() -> Any:
 
 
 def _current_pool_job() -> FrameType | None:
-    return None if threading.current_thread() is threading.main_thread() else find_pool_job(sys._getframe())
+    is_main = threading.current_thread() is threading.main_thread()
+    return None if is_main else find_pool_job(_walk_own_stack())
 
 
-def find_pool_job(innermost: FrameType | None) -> FrameType | None:
+def find_pool_job(stack: Iterable[FrameType]) -> FrameType | None:
     """Return the outermost frame of the job, if the stack belongs to a busy worker of a ``ThreadPoolExecutor``."""
     job, inner = None, None
-    for frame in walk_stack(innermost):
+    for frame in stack:
         if module_of(frame) == "concurrent.futures.thread":
             job = inner
         inner = frame
     return job
 
 
-def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield ``frame`` and its callers."""
+def _walk_own_stack() -> Iterator[FrameType]:
+    frame = sys._getframe().f_back
     while frame is not None:
         yield frame
         frame = frame.f_back
+
+
+def read_stack(frame: FrameType | None) -> list[FrameType]:
+    """Return ``frame``, which may belong to another thread, and its callers."""
+    stack = []
+    while frame is not None:
+        stack.append(frame)
+        frame = call_without_gc(partial(getattr, frame, "f_back"))
+    return stack
+
+
+def call_without_gc(builtin: Callable[[], Any]) -> Any:
+    """Call a built-in function that reads another thread's frames, and let no garbage collection interrupt it.
+
+    Python 3.11 collects inside allocations. A finalizer may then release the GIL, and the interpreter crashes if the
+    other thread leaves the frame meanwhile. No bytecode runs between the three calls, so no thread sees the setting.
+    """
+    return list(map(operator.call, (gc.disable, builtin, gc.enable)))[1] if gc.isenabled() else builtin()
 
 
 def module_of(frame: FrameType) -> str:

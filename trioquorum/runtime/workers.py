@@ -7,11 +7,12 @@ import sys
 import threading
 from collections.abc import Iterable
 from contextvars import Context
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
 from trioquorum.runtime import report_unknown_layout
-from trioquorum.runtime.parties import find_pool_job, module_of, walk_stack
+from trioquorum.runtime.parties import call_without_gc, find_pool_job, module_of, read_stack
 
 TRIO_THREAD_CACHE: Final = "trio._core._thread_cache"
 
@@ -34,13 +35,13 @@ def find_jobs(threads: Iterable[threading.Thread] | None = None, *, with_executo
         return {}
     # Before the stacks are read, so that no job starts unseen.
     jobs: Jobs = dict.fromkeys(each for each, worker in workers.items() if _has_unstarted_job(worker))
-    frames = sys._current_frames()
+    frames = call_without_gc(sys._current_frames)
     for thread in threads:
         innermost = frames.get(thread.ident or 0)
         if thread in workers and thread not in jobs:
             read_job = _read_anyio_job if workers[thread] is thread else _read_trio_job
-            jobs |= read_job(thread, list(walk_stack(innermost)))
-        elif with_executors and find_pool_job(innermost) is not None:
+            jobs |= read_job(thread, read_stack(innermost))
+        elif with_executors and find_pool_job(read_stack(innermost)) is not None:
             jobs[thread] = None
     return jobs
 
@@ -61,7 +62,7 @@ def _has_unstarted_job(worker: Any) -> bool:
 
 
 def _read_anyio_job(thread: Any, stack: list[FrameType]) -> Jobs:
-    if any(module_of(frame) == "queue" and frame.f_locals.get("self") is thread.queue for frame in stack):
+    if any(module_of(frame) == "queue" and _read_locals(frame).get("self") is thread.queue for frame in stack):
         return {thread: None} if thread.queue.unfinished_tasks else {}
     return {thread: _find_context(stack, "anyio.")} if stack else {}
 
@@ -76,7 +77,13 @@ def _read_trio_job(thread: threading.Thread, stack: list[FrameType]) -> Jobs:
 
 def _find_context(stack: list[FrameType], package: str) -> Context | None:
     frames = (frame for frame in reversed(stack) if module_of(frame).startswith(package))
-    return next((each for frame in frames for each in tuple(frame.f_locals.values()) if type(each) is Context), None)
+    return next(
+        (each for frame in frames for each in tuple(_read_locals(frame).values()) if type(each) is Context), None
+    )
+
+
+def _read_locals(frame: FrameType) -> Any:
+    return call_without_gc(partial(getattr, frame, "f_locals"))
 
 
 def report_unknown_worker() -> None:
