@@ -283,14 +283,15 @@ signal.signal(signal.SIGINT, lambda *_: print("interrupted", flush=True))
 os.killpg(0, signal.SIGINT)
 subprocess.run([sys.executable, "-m", "trioquorum", "ls"], check=True)
 try:
-    os.wait()
+    os.waitpid(-1, os.WNOHANG)
 except ChildProcessError:
     print("no children")
 """
     ended = subprocess.run(
         [*COMMAND, *PYTHON_C, program], capture_output=True, text=True, start_new_session=True, check=True, timeout=40
     )
-    assert (ended.stdout, ended.stderr) == ("interrupted\nzookeeper\nno children\n", "")
+    detached = "no children\n" if hasattr(os, "pidfd_open") else ""  # as ``start_companion`` documents
+    assert (ended.stdout, ended.stderr) == (f"interrupted\nzookeeper\n{detached}", "")
 
 
 def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> None:
@@ -306,7 +307,7 @@ def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> Non
 
 
 def test_run_stops_server_without_pidfd() -> None:
-    code = "import os; del os.pidfd_open; from trioquorum.cli import main; main()"
+    code = "import os; vars(os).pop('pidfd_open', None); from trioquorum.cli import main; main()"
     command = [*PYTHON_C, code, "run", "sh", "-c", "echo $ZOOKEEPER_PORT"]
     ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=40)
     assert not is_listening(int(ended.stdout)), "the server holds standard error until it has stopped"

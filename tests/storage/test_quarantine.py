@@ -107,7 +107,6 @@ async def test_routine_incident_is_information_and_its_files_can_be_dumped():
         ({"1.routine": 10, "2.routine": 10}, True, {"1.routine", "2.routine", "3.routine"}),
         ({"1": 5000, "2.routine": 5000}, False, {"1", "3"}),
     ],
-    ids=str,
 )
 async def test_routine_incidents_are_pruned_first_and_displace_no_other(monkeypatch, sizes, routine, kept):
     monkeypatch.setattr(quarantine, "BYTES_MAX", 10_000)
