@@ -264,3 +264,60 @@ def test_command_does_not_overwrite_a_users_file(build, line):
     before = files()
     result = run(*line.split(), "peers.toml")
     assert (result.exit_code != 0, "choose a different" in result.stderr, files()) == (True, True, before)
+
+
+@pytest.mark.parametrize(
+    "line", ["backup new --data-dir d", "import d --to new", "recover d --go", "log verify d", "log dump d"]
+)
+def test_command_ignores_a_stray_version_2_inside_the_real_one(build, line):
+    build({"d": "server"})
+    expected = run(*line.split()).stdout.split(", in epoch")[0]
+    for name in ("d", "new"):
+        shutil.rmtree(name, ignore_errors=True)
+    build({"d": "server", "d/version-2/version-2": "server/version-2"})
+    Path("d/version-2/version-2/log.1").write_text("a file that no command may read")
+    result = run(*line.split())
+    assert (result.exit_code, result.stdout.split(", in epoch")[0]) == (0, expected), result.output
+
+
+@pytest.mark.parametrize(
+    ("kept", "log_dir", "warns"),
+    [
+        ([], "d", True),
+        ([], "typo", True),
+        (["layout"], "d", True),
+        ([], "good", False),
+        (["log.1"], "d", False),
+        (["origin"], "d", False),
+        (["complete"], "d", False),
+    ],
+    ids=str,
+)
+def test_server_warns_of_foreign_snapshots_without_a_log(build, monkeypatch, kept, log_dir, warns):
+    build({"d/version-2": "directory", "zoo.cfg": f"dataDir=d\ndataLogDir={log_dir}\nclientPort=2181\n"})
+    for name in ("snapshot.0", *kept):
+        shutil.copy(f"good/version-2/{name}", "d/version-2")
+    for name in ("snapshot.0", "origin", "complete", "layout"):
+        Path("good/version-2", name).unlink()
+    lines = []
+    monkeypatch.setattr("trioquorum.process.log.log_line", lambda _, line, **__: lines.append(line))
+    assert STARTED in run("serve", "--config", "zoo.cfg").stderr
+    assert any("no log found" in line for line in lines) == warns
+
+
+@pytest.mark.parametrize("target", [".", "../link", "../empty"])
+@pytest.mark.parametrize("leftover", [None, "lost+found/file", ".partial/snapshot.0"])
+def test_backup_fills_an_existing_directory_without_replacing_it(build, monkeypatch, target, leftover):
+    build({"empty": "directory"} | ({f"empty/{leftover}": "text"} if leftover else {}))
+    Path("link").symlink_to("empty")
+    monkeypatch.chdir("empty")
+    inode = Path("../empty").stat().st_ino
+    result = run("backup", target, "--data-dir", "../good")
+    assert (result.exit_code, Path("../empty").stat().st_ino) == (0, inode), result.output
+    assert not Path(".partial").exists()
+    assert run("restore", ".", "../new").exit_code == 0
+
+
+def test_backup_refuses_a_dangling_link(build):
+    Path("link").symlink_to("missing")
+    assert "link: is not a directory" in run("backup", "link", "--data-dir", "good").stderr

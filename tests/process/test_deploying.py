@@ -120,7 +120,8 @@ def run_entrypoint_without_server(folder, **variables):
     """Run the entry point with a ``trioquorum`` command that exits at once."""
     (folder / "bin").mkdir()
     (folder / "bin/trioquorum").symlink_to(shutil.which("true"))
-    variables = environment(folder, **variables) | {"PATH": f"{folder}/bin:{os.environ['PATH']}"}
+    variables = environment(folder, **variables)
+    variables["PATH"] = f"{folder}/bin:{variables['PATH']}"
     return subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, timeout=30, check=False)
 
 
@@ -143,6 +144,26 @@ def test_entrypoint_names_a_directory_that_it_cannot_create(tmp_path, name):
     done = run_entrypoint_without_server(tmp_path, **{name: tmp_path / "file"})
     assert done.returncode == 2
     assert str(tmp_path / "file") in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("other_data", "is_refused"),
+    [
+        (["data/server/version-2/snapshot.0"], True),
+        (["data/20260101T000000.000Z/snapshot.0", "data/20260101T000000.000Z/backup.json"], True),
+        (["version-2/snapshot.0"], True),
+        (["data/monday/snapshot.0", "data/monday/backup.json"], False),
+        (["data/old/version-2/snapshot.0", "data/myid"], False),
+    ],
+    ids=["above a server", "series of backups", "below a server", "backup inside", "member's data moved aside"],
+)
+def test_entrypoint_refuses_the_same_first_starts_as_the_server(tmp_path, other_data, is_refused):
+    for name in other_data:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    done = run_entrypoint_without_server(tmp_path)
+    assert (done.returncode, "would not use" in done.stderr) == (3 if is_refused else 0, is_refused)
+    assert [(tmp_path / "data" / name).exists() for name in ("myid", "zoo.cfg")] == [not is_refused] * 2
 
 
 def test_entrypoint_runs_given_command():

@@ -298,6 +298,18 @@ def test_remedy_for_swapped_directories():
     assert set(trio.run(load, data, logs).tree.nodes) == znodes(plain())
 
 
+@pytest.mark.parametrize("remedy", [Remedy.MOVE_LOGS, Remedy.SEPARATE_LOGS], ids=lambda remedy: remedy.name)
+def test_remedy_for_logs_in_the_data_directory(remedy):
+    snapshots = without(plain(), LOG)
+    logs = {name: data for name, data in plain().items() if name not in snapshots}
+    # A server that ran without its log directory wrote a log with the same name as the first real one.
+    data, log_dir = (plain(), {}) if remedy is Remedy.MOVE_LOGS else (plain([E1 + 1]), logs)
+    with pytest.raises(StorageError) as raised:
+        trio.run(load, MemoryDisk(data), MemoryDisk(log_dir))
+    assert diagnose(raised.value).remedy is remedy
+    assert set(trio.run(load, MemoryDisk(without(data, LOG)), MemoryDisk(logs)).tree.nodes) == znodes(plain())
+
+
 def test_remedy_for_a_directory_without_data():
     assert diagnose(refuse_in_a_command({})[0]).remedy is Remedy.SPECIFY_DATA_DIR
     with directory_with(plain()) as data_dir:
@@ -498,6 +510,7 @@ def test_remedy_of_a_waiting_member(name, step):
 def test_every_remedy_has_a_case():
     covered = {*REFUSED, *(case.remedy for case in WAITING.values())}
     with_own_test = {Remedy.CORRECT_DIRECTORIES, Remedy.SPECIFY_DATA_DIR, Remedy.COPY_MEMBERSHIP}
+    with_own_test |= {Remedy.MOVE_LOGS, Remedy.SEPARATE_LOGS}
     assert covered | with_own_test >= set(Remedy)
 
 

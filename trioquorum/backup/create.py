@@ -302,7 +302,7 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
     layout = find_layout(data_dir, log_dir)
     require_log_dir(layout)
     try:
-        loaded = await load_directory(layout.snapshots, layout.logs)
+        loaded = await load_directory(*layout.configured)
     except StorageError as error:
         raise type(error)(with_advice(error, layout)) from None
     if loaded.loss is not None and loaded.loss.kind is LossKind.UNKNOWN_SOURCE:

@@ -145,7 +145,7 @@ def require_log_dir(layout: Layout) -> None:
 async def find_startup_problem(layout: Layout) -> Loss | None:
     """Return why a server would refuse this data or count it as incomplete, or None."""
     try:
-        loaded = await load_directory(layout.snapshots, layout.logs)
+        loaded = await load_directory(*layout.configured)
     except StorageError as error:
         return damage_loss(diagnose(error))
     return unexpected_loss(loaded.loss)
@@ -154,7 +154,7 @@ async def find_startup_problem(layout: Layout) -> Loss | None:
 async def is_repaired_by_purge(layout: Layout) -> bool:
     """Return True if all damage is in files that ``purge --keep 1`` removes, so that no data is lost."""
     with suppress(StorageError):
-        return bool(await purge(layout.snapshots, layout.logs, 1, dry_run=True))
+        return bool(await purge(*layout.configured, 1, dry_run=True))
     return False
 
 

@@ -196,7 +196,8 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
     if report.refused:
         raise StorageError(report.refused)
     require_no_data(target)
-    sources = _files(Layout(Path(report.data_dir), Path(report.log_dir)))
+    layout = Layout(Path(report.data_dir), Path(report.log_dir))
+    sources = _files(layout)
     sources += [file for name in (ACCEPTED_EPOCH_FILE, CURRENT) if (file := Path(report.data_dir) / name).is_file()]
     target.mkdir(parents=True, exist_ok=True)
     with archive.atomic_directory(target / DATA_FOLDER) as partial:
@@ -209,7 +210,7 @@ async def take_over(report: Report, data_dir: Path, target: Path, done: Done = l
                 f"{report.zxid} with {report.digest}; stop the server that uses the source directory"
             )
         # The copy lacks the side files that show a loss, and the report has only its text.
-        loss = (await load_directory(Path(report.data_dir), Path(report.log_dir))).loss if report.loss else None
+        loss = (await load_directory(*layout.configured)).loss if report.loss else None
         _write_provenance(partial, loaded, report, loss)
     if report.my_id is not None and not (target / MY_ID).exists():
         shutil.copyfile(data_dir / MY_ID, target / MY_ID)

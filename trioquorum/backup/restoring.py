@@ -306,7 +306,7 @@ def _require_one_ensemble(found: Sequence[SurvivingData]) -> None:
 
 async def _load_survivor(data_dir: Path, layout: Layout) -> LoadedDirectory:
     try:
-        return await load_directory(layout.snapshots, layout.logs, salvage=True)
+        return await load_directory(*layout.configured, salvage=True)
     except StorageError as error:
         raise type(error)(
             f"{data_dir} cannot be used, omit it: {diagnose(error).problem}; if it has the newest data, "
@@ -316,7 +316,7 @@ async def _load_survivor(data_dir: Path, layout: Layout) -> LoadedDirectory:
 
 def _find_data(data_dir: Path, loaded: LoadedDirectory) -> SurvivingData:
     layout = loaded.layout
-    log_dir = layout.logs.parent if layout.logs.name == DATA_FOLDER else layout.logs
+    _, log_dir = layout.configured
     file = layout.snapshots / MEMBERSHIP_FILE
     voters = parse_config(file.read_text()).voters if file.is_file() else ()
     return SurvivingData(

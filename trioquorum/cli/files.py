@@ -135,7 +135,7 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
     from trioquorum.storage.layout import find_layout, has_files
 
     layout = find_layout(data_dir, log_dir)
-    files = expand_paths([layout.snapshots], LOG, layout.logs) if has_files(layout.logs, LOG) else []
+    files = expand_paths([data_dir], LOG, layout.configured[1]) if has_files(layout.logs, LOG) else []
     is_alone = trio.run(is_sole_copy, layout)
     reports = _print_reports(files, layout.snapshots, as_json=as_json, is_alone=is_alone)
     has_damaged_log = any(report.problem for report in reports)

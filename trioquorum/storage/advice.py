@@ -48,6 +48,16 @@ class Remedy(Enum):
     )
     MOVE_OLD_LOGS = "move the version-2 directory in data_log_dir away"
     CORRECT_DIRECTORIES = "were data_dir and data_log_dir swapped or changed?"
+    MOVE_LOGS = (
+        "data_log_dir has no logs, so move all logs, and the file complete if it exists, from version-2 in data_dir "
+        "to version-2 in data_log_dir; or set data_log_dir (dataLogDir) to the data directory"
+    )
+    SEPARATE_LOGS = (
+        "data_log_dir has logs too, so back up both directories first, and never overwrite one log with another. If a "
+        "server ran without its data_log_dir (dataLogDir) by mistake, move the file origin and the logs and snapshots "
+        "of that run out of version-2 in data_dir. If the logs were being moved to data_log_dir, finish that move, "
+        "including the file complete"
+    )
     SPECIFY_DATA_DIR = "specify the data directory"
     ADD_LOG_OR_RECOVER = "add the missing log, or run `trioquorum recover {arguments}`"
 

@@ -48,10 +48,19 @@ class Layout(msgspec.Struct, frozen=True):
         """The one or two distinct directories, snapshots first."""
         return tuple(dict.fromkeys((self.snapshots, self.logs)))
 
+    @property
+    def configured(self) -> tuple[Path, Path]:
+        """The data directory and the log directory as a configuration names them, without ``version-2``.
+
+        Pass these to a function that locates the files again. Given ``snapshots`` or ``logs``, it would descend into a
+        stray copy of ``version-2`` inside them, which the server does not read.
+        """
+        data, logs = (each.parent if each.name == DATA_FOLDER else each for each in (self.snapshots, self.logs))
+        return data, logs
+
     def as_arguments(self) -> str:
         """Return the quoted command-line arguments that name these directories: ``DATA_DIR [--log-dir DIR]``."""
-        given = (each.parent if each.name == DATA_FOLDER else each for each in self.directories)
-        return " --log-dir ".join(shell_quote(str(each)) for each in given)
+        return " --log-dir ".join(shell_quote(str(each)) for each in dict.fromkeys(self.configured))
 
     def lock(self, stack: ExitStack, open_disk: Callable[[Path], RealDisk] = RealDisk) -> tuple[RealDisk, RealDisk]:
         """Lock both directories until ``stack`` closes, and return the snapshot disk and the log disk.
@@ -89,6 +98,25 @@ def open_layout(
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # A server on a full disk must start, in order to purge.
             raise
     return disks
+
+
+def missing_log_warnings(data_dir: Path, log_dir: Path) -> list[str]:
+    """Return a warning if a server is about to start from another program's snapshots without any log.
+
+    The log directory is then probably omitted or mistyped. This is not an error, because a ZooKeeper that never had a
+    write has no log either. Data with an ``origin`` or ``complete`` file is judged by ``storage/verdict.py``.
+    """
+    snapshots, logs = data_dir / DATA_FOLDER, log_dir / DATA_FOLDER
+    with suppress(OSError):  # ``open_layout`` reports a directory that cannot be read.
+        has_marker = any((each / name).exists() for each in (snapshots, logs) for name in (ORIGIN_FILE, COMPLETE_FILE))
+        if has_files(snapshots, SNAPSHOT) and not (has_marker or has_files(snapshots, LOG) or has_files(logs, LOG)):
+            warning = (
+                f"no log found in {logs}, so any transactions after the newest snapshot in {snapshots} are "
+                f"missing; if the logs are in another directory, stop this server, move {snapshots / ORIGIN_FILE} and "
+                "the logs and snapshots written since this start elsewhere, and correct dataLogDir"
+            )
+            return [warning]
+    return []
 
 
 def find_layout(data_dir: Path, log_dir: Path | None = None) -> Layout:

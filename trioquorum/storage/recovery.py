@@ -97,8 +97,7 @@ class Recovery:
         """
         disk, log_disk = self._disk, self._log_disk
         if disk is not log_disk:
-            _reject_misplaced_files(await disk.list(), LOG, "data_dir")
-            _reject_misplaced_files(await log_disk.list(), SNAPSHOT, "data_log_dir")
+            _reject_misplaced_files(await disk.list(), await log_disk.list())
         await snapshot_files.remove_unfinished(disk)
         if disk is not log_disk:
             await disk.make_durable("", 0)
@@ -262,6 +261,12 @@ def _report_ignored_files(names: Iterable[str], events: Events) -> None:
             events.emit(FileIgnored(file=name))
 
 
-def _reject_misplaced_files(names: Sequence[str], prefix: str, directory: str) -> None:
-    if found := sorted_by_zxid(names, prefix):
-        raise StorageError(Diagnosis(f"found {found[0][1]} in {directory}", Remedy.CORRECT_DIRECTORIES))
+def _reject_misplaced_files(names: Sequence[str], log_names: Sequence[str]) -> None:
+    """Refuse logs among the data directory's ``names``, and snapshots among the log directory's ``log_names``."""
+    logs, snapshots = sorted_by_zxid(names, LOG), sorted_by_zxid(log_names, SNAPSHOT)
+    if not logs and not snapshots:
+        return
+    problem = f"found {logs[0][1]} in data_dir" if logs else f"found {snapshots[0][1]} in data_log_dir"
+    if snapshots:
+        raise StorageError(Diagnosis(problem, Remedy.CORRECT_DIRECTORIES))
+    raise StorageError(Diagnosis(problem, Remedy.SEPARATE_LOGS if sorted_by_zxid(log_names, LOG) else Remedy.MOVE_LOGS))
