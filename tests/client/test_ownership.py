@@ -5,6 +5,7 @@ import gc
 import pickle
 import queue
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from contextvars import Context
@@ -303,3 +304,65 @@ def test_a_session_that_is_not_renewed_says_why(server, path):
         with pytest.raises(SessionExpiredError, match=r"ephemeral znodes.*renew=True"):
             owner.exists(path)
         assert "renew=True" in owner.failure
+
+
+@pytest.mark.slow
+@realtime
+@pytest.mark.parametrize("notices", ["lost", "check", "nothing"])
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_a_reported_loss_frees_the_lock_although_the_holder_never_releases(backend, notices, zookeeper):
+    """An outage ends the lease, but not the session. A holder that was never told may still rely on its znode."""
+
+    async def wait(condition):
+        return wait_until("the condition holds", condition) if backend == "threads" else await until(condition)
+
+    async def main(api):
+        lock = api.r.Lock(api.client, "/lock")
+        handle = await api.do(lock.acquire())
+        zookeeper.stop()
+        await wait(lambda: handle._hold.reason)
+        zookeeper.start()
+        if notices == "lost":
+            assert handle.lost
+        elif notices == "check":
+            with pytest.raises(SessionExpiredError):
+                handle.check()
+        if notices == "nothing":
+            end = time.monotonic() + 3
+            await wait(lambda: time.monotonic() > end)
+            assert handle.path in zookeeper.tree()
+        else:
+            await wait(lambda: handle.path not in zookeeper.tree())
+        with pytest.raises(SessionExpiredError):
+            await api.do(lock.release())
+        assert await api.do(lock.release(await api.do(lock.acquire())))
+
+    run_on(backend, zookeeper.hosts, main, session_timeout_ms=2_000)
+
+
+@realtime
+@pytest.mark.parametrize("holds", [True, False])
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_holders_waiting_call_is_not_sent_in_the_next_session(backend, holds, zookeeper):
+    async def main():
+        async with connect_tcp(zookeeper.hosts) as client, anyio.create_task_group() as tasks:
+            lock, session, outcomes = recipes.Lock(client, "/lock"), client.shared_session, []
+
+            async def write():
+                if holds:
+                    await lock.acquire()
+                zookeeper.expire(client)
+                zookeeper.stop()
+                await until(lambda: not client.state.connected)
+                tasks.start_soon(anyio.to_thread.run_sync, zookeeper.start)
+                try:
+                    outcomes.append(await client.create("/written"))
+                except SessionExpiredError:
+                    outcomes.append(None)
+
+            first = session.core
+            tasks.start_soon(write)
+            await until(lambda: outcomes and session.core is not first)
+            assert outcomes == [None if holds else "/written"]
+
+    anyio.run(main, backend=backend)

@@ -184,6 +184,8 @@ class Hold:
         """Called once, on the event loop, when the hold is marked as lost."""
         self.gone = ""
         """Why the znode no longer exists; empty until that is known. A lapsed lease alone does not delete it."""
+        self.reported_at = math.inf
+        """When a handle first reported the loss to the program."""
         self.on_gone: set[Callable[[], object]] = set()
         self.claim: tuple[object, Claim] | None = None
         """The identity of the lock object through which ``release`` can end the hold, and its claim there."""
@@ -207,6 +209,11 @@ class Hold:
         if not self.reason and self.lease.clock() >= self.lease.expires_at:
             return self.lease.with_lag(LEASE_EXPIRED)
         return self.reason
+
+    @property
+    def is_overdue(self) -> bool:
+        """True if the program has known of the loss for a session timeout. A bare ``acquire`` then loses its znode."""
+        return self.lease.clock() >= self.reported_at + self.lease.timeout_s
 
     def mark_gone(self, reason: str) -> None:
         """Mark the hold as lost, and its znode as deleted."""

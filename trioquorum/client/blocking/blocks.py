@@ -7,7 +7,8 @@ bounded:
 - Inside ``with``, ``handle.run`` or the work of ``run``, every call on any client raises SESSIONEXPIRED after a loss.
   The znode stays until the code leaves the block, and so does the session of a client that is closed meanwhile.
 - After ``acquire``, only calls on the lock's own client raise, and only if the znode is gone: after a lapsed lease in a
-  surviving session, no other client can have had the lock. Closing waits half a session timeout for its ``release``.
+  surviving session, no other client can have had the lock. That znode stays until a session timeout after a handle has
+  reported the loss. Closing waits half a session timeout for the ``release``.
 
 Code belongs to a block through its context's record, not its thread: pools reuse threads, and frameworks enter and exit
 one block in different threads.
@@ -29,6 +30,7 @@ from trioquorum.client.callbacks import reject_coroutine, require_sync
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.ownership import Claim
 from trioquorum.client.recipes.handles import RELEASED, HandleScope, LockHandle, get_hold, held_handles
+from trioquorum.client.recipes.lockable import OWNER_POLL_S
 from trioquorum.client.record import current_scopes
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import RequestFailed
@@ -180,9 +182,25 @@ class BlockActivity(Generic[T]):
             # A loss cancels the async block, but the znode must stay until the program has left its own.
             with block.registered(), trio.CancelScope(shield=True):
                 self._settled.set()
-                await self._leave.wait()
+                await self._wait_for_exit(block)
             if not self._succeeded:
                 raise _BlockFailed
+
+    async def _wait_for_exit(self, block: Block) -> None:
+        """Wait until the program ends the block, or until the loss of a bare ``acquire`` is overdue."""
+        with trio.CancelScope() as while_held:
+            if self.claim is not None and not self.claim.is_block:
+                block.on_loss.add(while_held.cancel)
+            await self._leave.wait()
+        holds = [get_hold(handle) for handle in block.held]
+        while not self._leave.is_set():
+            if any(hold.is_overdue for hold in holds):
+                self._succeeded = True  # ``finish`` reports the loss.
+                for hold in holds:
+                    hold.mark_gone(hold.reason)
+                return
+            with trio.move_on_after(OWNER_POLL_S):
+                await self._leave.wait()
 
     def start(self) -> T:
         """Enter the async block, and return its converted value."""

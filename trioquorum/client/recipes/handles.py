@@ -78,7 +78,9 @@ class LockHandle:
     def _loss_reason(self) -> str:
         if self._hold is None:
             return "this is only a copy"
-        return self._hold.loss_reason() or (RELEASED if self._lost.is_set else "")
+        if reason := self._hold.loss_reason():
+            self._hold.reported_at = min(self._hold.reported_at, self._hold.lease.clock())
+        return reason or (RELEASED if self._lost.is_set else "")
 
     def check(self) -> None:
         """Raise SESSIONEXPIRED, with the reason, if it is lost."""

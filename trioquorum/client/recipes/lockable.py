@@ -17,7 +17,7 @@ from trioquorum.client.client import Client
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.ownership import Claim
 from trioquorum.client.recipes.claims import Claims, SharedLock, handles_in
-from trioquorum.client.recipes.handles import HandleScope, LockHandle, held_handles
+from trioquorum.client.recipes.handles import HandleScope, LockHandle, get_hold, held_handles
 from trioquorum.client.recipes.worker_threads import UnattributedJobs, track_executor_calls
 from trioquorum.client.record import current_scopes, own_paths, reset_record
 from trioquorum.client.transaction import as_bytes
@@ -26,7 +26,7 @@ from trioquorum.errors import Code, RequestFailed, TimedOut
 V = TypeVar("V")
 
 OWNER_POLL_S: Final = 0.1
-"""How often a lost acquisition checks whether its client is being closed."""
+"""How often a lost acquisition checks whether it must stop waiting for its release."""
 
 
 class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
@@ -208,13 +208,15 @@ class _Acquisition(Generic[V]):
             self._finished.set()
 
     async def _wait_for_release(self) -> None:
-        """Keep the znode even after a loss, until it is released; once the client is closed, for a bounded time."""
+        """Keep the znode until it is released; after a reported loss or a close, for a bounded time."""
         lifecycle = self._client.shared_session.lifecycle
         try:
             await self._released.wait()
         finally:
             while not self._released.is_set() and anyio.current_time() < lifecycle.grace_ends_at:
                 if lifecycle.closing and (self.claim.holder.has_ended() or lifecycle.closed_by == self._task):
+                    break
+                if any(get_hold(handle).is_overdue for handle in self.handles):
                     break
                 with anyio.move_on_after(OWNER_POLL_S, shield=True):
                     await self._released.wait()
