@@ -49,7 +49,7 @@ class Party:
 
     @property
     def latest(self):
-        """The attempts of whoever made the latest one in this record."""
+        """The attempts of the party that made the latest one in this record."""
         return [each for each in self.attempts if each.party is self.attempts[-1].party]
 
 
@@ -106,7 +106,7 @@ def give_up_lost(party):
 
 
 def does_call_fail(party, *, own_client):
-    """What a loss affects with the blocking client. The async one cancels a lost block instead, and fails no call."""
+    """Return whether a loss fails a blocking call. The async client cancels a lost block instead."""
     active = [each for each in party.scopes if each.is_active]
     return any(each.lost if each.is_block else each.gone and own_client for each in active)
 
