@@ -63,7 +63,8 @@ class LeaderMonitor:
         Raises:
             RoleEnded: this leader's log hangs and blocks all writes, and no follower can take over.
         """
-        with self._context.health.leading():
+        self._context.health.leads = True
+        try:
             while True:
                 with trio.CancelScope() as self._scope:
                     if (trouble := self._trouble) is not None:
@@ -71,6 +72,8 @@ class LeaderMonitor:
                         if self._trouble is trouble:
                             self._trouble = None
                     await trio.sleep_forever()
+        finally:
+            self._context.health.leads = False
 
     async def _handle(self, trouble: Trouble) -> None:
         try:
