@@ -59,6 +59,8 @@ spec:
                 server.1=zookeeper-0.zookeeper-peers:2888:3888;2181
                 server.2=zookeeper-1.zookeeper-peers:2888:3888;2181
                 server.3=zookeeper-2.zookeeper-peers:2888:3888;2181
+            # A new pod's own name may still resolve to its predecessor's address, which it cannot bind.
+            - {name: ZOO_CFG_EXTRA, value: quorumListenOnAllIPs=true}
           ports:
             - {name: client, containerPort: 2181}
             - {name: quorum, containerPort: 2888}
