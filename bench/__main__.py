@@ -147,7 +147,8 @@ def micro_benchmarks(
         list[str] | None, typer.Argument(help="Parts: codec, tree, log, pipeline, ensemble [default: all].")
     ] = None,
     beside: Annotated[
-        list[Path] | None, typer.Option(help="Another checkout, or a build of ops/compiled, to compare with, in turn.")
+        list[Path] | None,
+        typer.Option(help="Another checkout, or a build of ops/packaging/compiled, to compare with, in turn."),
     ] = None,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds of a comparison, of which the lowest figures count.")] = 12,
     out: Output = None,

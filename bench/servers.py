@@ -14,7 +14,7 @@ from typing import Final, Self
 from bench import generate
 from bench.generate import Job, Outcome
 from bench.workload import Workload
-from trioquorum.local.ensemble import free_ports
+from trioquorum.tools.local.ensemble import free_ports
 
 HOST: Final = "127.0.0.1"
 SERVING_TIMEOUT_S: Final = 60.0

@@ -1,22 +1,17 @@
-"""The tests mirror the package: those of ``trioquorum/peer/`` are in ``tests/peer/``, and so on.
+"""Each directory either mirrors a package, as ``tests/peer/`` mirrors ``trioquorum/peer/``, or names a kind of test.
 
-The other directories are:
-
-==============  ========================================================================================================
-``bench``       the benchmark harness
-``browser``     the live page in a real browser
-``coverage``    which branches of the protocol the stories and the simulator take
-``docs``        the pages, the rules of the house, the compiled build
-``explorer``    exhaustive search over the state machines of the protocol
-``fuzz``        decoders and ports against mutated bytes
-``hostile``     clients and strangers that hold to no protocol, at every port
-``interop``     programs that others wrote: clients, and Apache ZooKeeper itself
-``kit``         what tests of several folders share: processes, clients that speak bytes, load, other servers
-``plugins``     pytest plugins of this suite: the seeded scheduler, retries, and skips and sampling in CI
-``promises``    what earlier versions had and this one must have: names, options, programs
-``reconfig``    whole ensembles that change their members
-``replay``      conversations recorded from Apache ZooKeeper, played again
-``scripts``     stories of the protocol as text files that one can read and rewrite (``pytest --rewrite``)
-``upstream``    the situations of Apache ZooKeeper's own server tests
-==============  ========================================================================================================
+``browser/``
+    The web page in a real browser.
+``compatibility/``
+    ``interop`` runs third-party clients and Apache ZooKeeper, ``replay`` plays recorded ZooKeeper conversations,
+    ``promises`` checks the interface of earlier versions, and ``platforms`` tests installed wheels.
+``kit/``
+    Code that several directories share, and this suite's pytest ``plugins``.
+``project/``
+    The manual and the house rules (``docs``), the protocol's ``coverage``, and the ``bench`` harness.
+``protocol/``
+    The model checker (``explorer``), stories as text files (``scripts``), ``recovery`` and ``reconfig`` on whole
+    ensembles, and the scenarios of ZooKeeper's own server tests (``upstream``).
+``robustness/``
+    Mutated bytes (``fuzz``), and clients and peers that violate the protocol (``hostile``).
 """

@@ -8,14 +8,14 @@ from hypothesis import settings
 from tests.kit.budget import NIGHTLY
 
 pytest_plugins = [
-    "tests.plugins.scheduler",
-    "tests.plugins.retry",
-    "tests.plugins.skips",
-    "tests.plugins.sampling",
-    "tests.plugins.large_files",
+    "tests.kit.plugins.scheduler",
+    "tests.kit.plugins.retry",
+    "tests.kit.plugins.skips",
+    "tests.kit.plugins.sampling",
+    "tests.kit.plugins.large_files",
 ]
 
-LONG = {"bench", "browser", "interop"}
+LONG = ("tests/browser/", "tests/compatibility/interop/", "tests/project/bench/")
 """Directories whose tests need third-party programs, or run benchmarks."""
 
 LONG_TIMEOUT_S = 900
@@ -47,7 +47,7 @@ def rewrite(request):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     for item in items:
-        if item.nodeid.split("/")[1] in LONG or item.get_closest_marker("nightly"):
+        if item.nodeid.startswith(LONG) or item.get_closest_marker("nightly"):
             item.add_marker("long")
         if {"autojump_clock", "mock_clock"} & set(item.fixturenames):
             item.add_marker("mock_clock")

@@ -1,7 +1,7 @@
 """Network partitions between peers that run in real time: a table of cuts, and a link wrapper that enforces it.
 
-``trioquorum ensemble`` wraps TCP links (``local/peer_process.py``), and ``testing.ZooKeeper`` wraps the queues between
-its threads (``testing/server_thread.py``).
+``trioquorum ensemble`` wraps TCP links (``tools/local/peer_process.py``), and ``testing.ZooKeeper`` wraps the queues
+between its threads (``testing/server_thread.py``).
 
 A cut loses no data. Frames and the closing of a link are delayed and arrive in order after healing, as if TCP had
 retransmitted them. Connecting across a cut blocks.

@@ -2,7 +2,7 @@
 
 Linux is the production platform; macOS and Windows are supported for development and tests. The exceptions to the rule
 are Linux-only features: the epoll backends, the I/O worker processes and huge pages.
-``tests/platforms/test_one_module.py`` enforces this.
+``tests/compatibility/platforms/test_one_module.py`` enforces this.
 """
 
 import ctypes

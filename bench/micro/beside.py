@@ -16,7 +16,7 @@ Lowest = dict[tuple[str, str], dict[Path, float]]
 
 
 def run(checkouts: Sequence[Path], parts: Sequence[str], rounds: int, folder: Path) -> Lowest:
-    """Run each checkout's own ``bench micro`` in turn. A build directory of ``ops/compiled`` also works.
+    """Run each checkout's own ``bench micro`` in turn. A build directory of ``ops/packaging/compiled`` also works.
 
     Raises:
         CalledProcessError: a checkout lacks one of the parts.

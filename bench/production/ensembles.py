@@ -12,7 +12,7 @@ from bench import machine
 from bench.java import JavaZooKeeper
 from bench.production.client import Load
 from bench.servers import HOST, followers_first
-from trioquorum.local.ensemble import free_ports
+from trioquorum.tools.local.ensemble import free_ports
 
 TLS_MODES: Final = ("none", "clients", "peers", "all")
 

@@ -25,8 +25,8 @@ from trioquorum.client import Client, WatchEvent, connect
 from trioquorum.config import PeerSpec
 from trioquorum.errors import Code, LinkClosed, RequestFailed
 from trioquorum.events import Committed, Elected, Established, Event, Proposed, RoundStarted, VoteChanged, VoteHeard
-from trioquorum.local import ensemble
-from trioquorum.monitor.feed_reader import open_feed
+from trioquorum.tools.local import ensemble
+from trioquorum.tools.monitor.feed_reader import open_feed
 from trioquorum.wire.records import Acl
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(120)]

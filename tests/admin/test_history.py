@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from tests.admin.test_commands import ROOT, Administered
 from tests.kit.processes import free_ports, mode, wait_until
 from trioquorum.cli import app
-from trioquorum.monitor import admin_client
+from trioquorum.tools.monitor import admin_client
 from trioquorum.tree.acl import digest_id
 
 pytestmark = pytest.mark.realtime

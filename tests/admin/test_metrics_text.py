@@ -15,7 +15,7 @@ from tests.kit.certificates import Authority
 from tests.kit.processes import four_letter
 from trioquorum.client import connect_tcp
 from trioquorum.config.security import TlsSettings
-from trioquorum.server.tls import own_certificate
+from trioquorum.server.tls.contexts import own_certificate
 
 pytestmark = pytest.mark.realtime
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.realtime
 MONITORING = Path(__file__).parents[2] / "ops/monitoring"
 OF_LEADERS = {"synced_followers", "synced_non_voting_followers", "quorum_size"}
 OF_TLS = {"trioquorum_certificate_expires_seconds"}
-OF_REFUSALS = {"trioquorum_refusing"}  # exported only during a refusal; tests/monitor/test_alerts.py checks it
+OF_REFUSALS = {"trioquorum_refusing"}  # exported only during a refusal; tests/tools/monitor/test_alerts.py checks it
 OF_PROMETHEUS = {"up"}
 WORDS = re.compile(r"\b(?<!\$)[a-z][a-z0-9_]*\b(?!\()")
 

@@ -15,7 +15,7 @@ from trioquorum.admin.top import KEYS_KEPT, SLOW_REQUESTS_MAX, TRIM_THRESHOLD, R
 from trioquorum.cli import app
 from trioquorum.config import standalone
 from trioquorum.events import Proposed
-from trioquorum.monitor.admin_client import merge_loads
+from trioquorum.tools.monitor.admin_client import merge_loads
 from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum.wire.fields import encode_text
 from trioquorum.wire.records import Op

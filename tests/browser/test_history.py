@@ -348,7 +348,7 @@ import sys, trio
 from pathlib import Path
 from trioquorum.admin.controls import Controls
 from trioquorum.admin.settings import AdminSettings
-from trioquorum.local.ensemble import PeerProcesses
+from trioquorum.tools.local.ensemble import PeerProcesses
 
 nobody = PeerProcesses((), Path(), Path(), "info", print)
 controls = Controls(AdminSettings(host="127.0.0.1", port=0, token=sys.argv[1]), nobody)

@@ -11,9 +11,9 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
-from tests.monitor.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
+from tests.tools.monitor.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
 from trioquorum.events import Event, PeerStopped, StateChanged
-from trioquorum.monitor.explaining import PeerEvent, explain, group_elections
+from trioquorum.tools.monitor.explaining import PeerEvent, explain, group_elections
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 

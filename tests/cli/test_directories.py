@@ -13,11 +13,11 @@ from tests.kit.processes import free_ports
 from trioquorum.cli import app
 from trioquorum.client.blocking import Client
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.local import ensemble
 from trioquorum.peer import run as peer_run
 from trioquorum.storage import contents
 from trioquorum.storage.contents import Kind, inspect_directory
 from trioquorum.storage.disk import RealDisk
+from trioquorum.tools.local import ensemble
 
 pytestmark = pytest.mark.realtime
 

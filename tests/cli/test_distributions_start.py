@@ -15,8 +15,8 @@ from kazoo.security import CREATOR_ALL_ACL
 
 from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.processes import Served, four_letter, mode, wait_until
-from trioquorum.local.ensemble import free_ports
-from trioquorum.server import key_stores
+from trioquorum.server.tls import key_stores
+from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
 

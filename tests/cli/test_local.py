@@ -16,7 +16,7 @@ from tests.kit.processes import wait_until
 from trioquorum.cli import app
 from trioquorum.config import PeerSpec, load_peers_toml, read_peers
 from trioquorum.errors import ConfigError
-from trioquorum.local import ensemble
+from trioquorum.tools.local import ensemble
 
 pytestmark = pytest.mark.realtime
 
@@ -56,7 +56,7 @@ def peer_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = tmp_path / "peer.py"
     script.write_text(PEER)
     python = tmp_path / "python"
-    # The command is `python -m trioquorum.local.peer_process --id …`; this stand-in runs the script instead.
+    # The command is `python -m trioquorum.tools.local.peer_process --id …`; this stand-in runs the script instead.
     python.write_text(f'#!/bin/sh\nexec {shlex.quote(PYTHON)} -S {shlex.quote(str(script))} "$@"\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))

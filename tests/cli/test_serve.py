@@ -19,9 +19,9 @@ from typer.testing import CliRunner, Result
 from trioquorum import cli
 from trioquorum.cli import serve
 from trioquorum.errors import ConfigError
-from trioquorum.local.ensemble import free_ports
 from trioquorum.process import lifecycle
 from trioquorum.process.build import BUILD
+from trioquorum.tools.local.ensemble import free_ports
 
 # ----------------------------------------------------------------------------------------------------------------------
 # ``trioquorum serve``: which configuration it asks for, and how it starts, stops and fails, with a stand-in peer.

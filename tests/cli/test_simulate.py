@@ -21,10 +21,10 @@ from trioquorum.cli import app
 from trioquorum.client import Client, connect_tcp
 from trioquorum.errors import LinkClosed
 from trioquorum.invariants import InvariantViolation
-from trioquorum.monitor.feed_reader import fetch_tasks, open_feed
 from trioquorum.simulator.live import WRITTEN
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.workloads.register import Register
+from trioquorum.tools.monitor.feed_reader import fetch_tasks, open_feed
 
 # ----------------------------------------------------------------------------------------------------------------------
 # ``trioquorum simulate``: what it prints, and how a failure is shown, made smaller and repeated.

@@ -1,4 +1,4 @@
-"""Every pair of recipe kinds on one path. ``tests/interop/test_curator.py`` adds Curator's holders."""
+"""Every pair of recipe kinds on one path. ``tests/compatibility/interop/test_curator.py`` adds Curator's holders."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress

@@ -1,4 +1,7 @@
-"""The probes of ``trioquorum/runtime``. ``ops/lowest`` and ``ops/newest`` run this file with other library versions."""
+"""The probes of ``trioquorum/runtime``.
+
+``ops/ci/lowest`` and ``ops/ci/newest`` run this file with other library versions.
+"""
 
 import asyncio
 import queue

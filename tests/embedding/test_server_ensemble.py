@@ -10,7 +10,7 @@ import trioquorum
 from trioquorum.client import connect_tcp
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.events import DynamicFileNotWritten, Elected, Established, Events, MembershipChanged
-from trioquorum.local.ensemble import free_ports
+from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.tree.acl import digest_id
 
 pytestmark = pytest.mark.realtime

@@ -15,7 +15,7 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.retry import KazooRetry
 
-from trioquorum.local.ensemble import free_ports as free_ports
+from trioquorum.tools.local.ensemble import free_ports as free_ports
 
 WITHIN_S = 120.0
 """A generous timeout against hangs on a busy machine, not a performance bound."""

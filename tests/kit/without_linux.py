@@ -1,6 +1,7 @@
 """A pytest plugin that removes from the standard library what macOS lacks: ``-p tests.kit.without_linux``.
 
-This tests the fallbacks, not macOS itself. ``tests/platforms/test_macos.py`` imitates single calls that differ there.
+This tests the fallbacks, not macOS itself. ``tests/compatibility/platforms/test_macos.py`` imitates single calls that
+differ there.
 """
 
 import os

@@ -15,7 +15,6 @@ from typer.testing import CliRunner
 
 from tests.storage.damage import DIRECTORIES, Directory, Outcome, changed
 from tests.storage.kit import creates
-from trioquorum.backup.directory import load_directory
 from trioquorum.cli import app
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.offline import snapshots
@@ -24,6 +23,7 @@ from trioquorum.offline.logs import FileReport, verify
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn

@@ -3,9 +3,16 @@
 import pytest
 import trio
 
-from tests.backup.test_commands import run as run_command
 from tests.offline.test_history import IMAGES
-from tests.recovery.disks import directory_with, files_of, on_directory, recovered, restored, unchecked_ensemble
+from tests.protocol.recovery.disks import (
+    directory_with,
+    files_of,
+    on_directory,
+    recovered,
+    restored,
+    unchecked_ensemble,
+)
+from tests.tools.backup.test_commands import run as run_command
 from trioquorum.offline.logs import truncate
 from trioquorum.offline.moments import format_time
 from trioquorum.storage.memory_disk import MemoryDisk

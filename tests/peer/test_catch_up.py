@@ -11,10 +11,10 @@ from trioquorum.config import Settings
 from trioquorum.errors import PeerProtocolError, RoleEnded
 from trioquorum.events import LearnerLeft, LearnerSyncing, LearnerSyncProgress, StateChanged, SyncProgress
 from trioquorum.limits import Limits
-from trioquorum.monitor.status import Target, _status
 from trioquorum.server.four_letter import NOT_SERVING
 from trioquorum.storage import database
 from trioquorum.testing import open_ensemble
+from trioquorum.tools.monitor.status import Target, _status
 from trioquorum.transport import Address
 from trioquorum.zab import learner
 from trioquorum_transports.memory import MemoryNetwork

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from bench import distance
 from tests.kit.frame_client import others, slow_disks
-from tests.reconfig.kit import SETTINGS, operator
+from tests.protocol.reconfig.kit import SETTINGS, operator
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed

@@ -13,7 +13,7 @@ import trio
 from tests.kit.processes import free_ports, wait_until
 from tests.kit.zookeepers import Zookeeper
 from tests.peer.kit import note
-from tests.reconfig.kit import SETTINGS, operator
+from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp
 from trioquorum.config.secret import Secret
 from trioquorum.config.security import PeerSaslSettings

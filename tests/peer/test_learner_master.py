@@ -8,8 +8,8 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from tests.protocol.upstream.kit import PROTOCOL, dial, raw_voter
 from tests.storage.kit import directory, load
-from tests.upstream.kit import PROTOCOL, dial, raw_voter
 from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed
 from trioquorum.limits import Limits

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.reconfig.kit import SETTINGS
+from tests.protocol.reconfig.kit import SETTINGS
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked

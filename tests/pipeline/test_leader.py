@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.reconfig.kit import SETTINGS, operator
+from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.peer.run import serve
 from trioquorum.pipeline.leader import LeaderService

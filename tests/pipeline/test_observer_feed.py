@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, strategies as st
 
-from tests.scripts.runner import Command, run_script, scripts
+from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import show_all, zx
 from trioquorum.events import Events
 from trioquorum.invariants import InvariantViolation

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 import trio
 
-from tests.fuzz.desk import Desk
 from tests.kit.budget import NIGHTLY
 from tests.kit.frame_client import session, sync
 from tests.kit.raw_clients import PING, connect_frame, create, exists, request, set_data, text
+from tests.robustness.fuzz.desk import Desk
 from trioquorum.config import Settings
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits, Throttles

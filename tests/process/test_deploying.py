@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.backup.test_commands import lay_out
-from trioquorum.local.ensemble import free_ports
+from tests.tools.backup.test_commands import lay_out
+from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
 

@@ -1,4 +1,7 @@
-"""Static checks of the container files and the systemd units. ``tests.interop.containers`` runs them every night."""
+"""Static checks of the container files and the systemd units.
+
+``tests.compatibility.interop.containers`` runs them every night.
+"""
 
 import re
 import tomllib
@@ -6,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.containers.images import read_manual_file
-from tests.interop.containers.manifests import read_manifests
+from tests.compatibility.interop.containers.images import read_manual_file
+from tests.compatibility.interop.containers.manifests import read_manifests
 
 ROOT = Path(__file__).parents[2]
 

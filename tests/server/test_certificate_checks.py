@@ -8,8 +8,8 @@ import pytest
 from tests.kit.certificates import Authority
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import AuthSettings, PeerTlsSettings, TlsSettings
-from trioquorum.server.certificate_checks import inspect_certificates, unusable_files
-from trioquorum.server.tls import own_certificate
+from trioquorum.server.tls.certificate_checks import inspect_certificates, unusable_files
+from trioquorum.server.tls.contexts import own_certificate
 from trioquorum.transport import Address
 
 DAY_S = 86400

@@ -28,7 +28,7 @@ from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.events import CertificatesKept, CertificatesReloaded
 from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.server import key_stores, tls
+from trioquorum.server.tls import contexts as tls, key_stores
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID
 
 needs_jdk = pytest.mark.skipif(shutil.which("javac") is None, reason="no JDK (Debian: default-jdk-headless)")

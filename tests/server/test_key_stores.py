@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 from tests.kit.certificates import Authority, encrypted
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
-from trioquorum.server.tls import client_context, own_certificate, server_context
+from trioquorum.server.tls.contexts import client_context, own_certificate, server_context
 
 STORES = Path(__file__).parent / "stores"
 

@@ -18,8 +18,8 @@ from trioquorum.config import standalone
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.server.certificate_checks import inspect_certificates
-from trioquorum.server.tls import client_context, server_context
+from trioquorum.server.tls.certificate_checks import inspect_certificates
+from trioquorum.server.tls.contexts import client_context, server_context
 
 pytestmark = pytest.mark.realtime
 

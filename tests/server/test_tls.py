@@ -20,7 +20,7 @@ from trioquorum.config.security import AuthSettings, TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.events import CertificatesKept, CertificatesReloaded, ClientRefused, ClientsListening, ClientsRefused
 from trioquorum.limits import Limits
-from trioquorum.server.tls import server_context, verify_client_address, verify_host_name
+from trioquorum.server.tls.contexts import server_context, verify_client_address, verify_host_name
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.certificate import Certificate
 from trioquorum.wire.records import Op

@@ -11,9 +11,9 @@ from kazoo.client import KazooClient
 from tests.kit.certificates import Authority
 from tests.kit.raw_clients import PING, AsyncRaw, connect_frame
 from tests.server.test_tls import serving, settings
-from trioquorum.server import tls_clients
-from trioquorum.server.tls_clients import STEPS_PER_TURN, TlsAcceptor
-from trioquorum.server.tls_session import TlsSession
+from trioquorum.server.tls import clients as tls_clients
+from trioquorum.server.tls.clients import STEPS_PER_TURN, TlsAcceptor
+from trioquorum.server.tls.session import TlsSession
 
 pytestmark = pytest.mark.realtime
 
@@ -118,7 +118,7 @@ async def test_non_serving_peer_limits_handshakes_and_answers_words(ca, monkeypa
     scheme = "tcp" if unified else "tls"
     monkeypatch.setattr(tls_clients, "NOT_SERVING_PER_S", 0.01)  # One handshake uses up the budget for 100 s.
     monkeypatch.setattr(
-        "trioquorum.server.tls_clients.TlsAcceptor",
+        "trioquorum.server.tls.clients.TlsAcceptor",
         lambda *args, serving, plain_too: TlsAcceptor(*args, serving=False, plain_too=plain_too),
     )
     async with serving(settings(ca, client_auth="none", port_unification=unified), schemes=(scheme,)) as server:

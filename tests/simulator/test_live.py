@@ -9,11 +9,11 @@ from trioquorum.admin.controls import AnyControlCommand, Heal, Kill, Partition, 
 from trioquorum.client import Client
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.events import Event, VoteHeard
-from trioquorum.local.ensemble import assign_ports
 from trioquorum.simulator import live as watched
 from trioquorum.simulator.live import WatchedPeers
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import new_network
+from trioquorum.tools.local.ensemble import assign_ports
 
 SPECS = assign_ports(3, 2181)
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.kit.budget import NIGHTLY
-from tests.recovery.removals import interpreted_only
+from tests.protocol.recovery.removals import interpreted_only
 from trioquorum.invariants import InvariantViolation
 from trioquorum.peer import history_guard
 from trioquorum.simulator import rollbacks

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given, strategies as st
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.server.tls import verify_client_address, verify_host_name
+from trioquorum.server.tls.contexts import verify_client_address, verify_host_name
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate, read_subject
 
 SUBJECTS = [

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from tests.scripts.runner import Command, run_script, scripts
+from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.election_world import World, members
 from trioquorum.events import RoundStarted, VoteChanged, VoteHeard
 from trioquorum.wire.election import Notification, PeerState

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.runner import Command, run_script, scripts
+from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import config, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation

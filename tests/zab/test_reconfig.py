@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from hypothesis import example, given, strategies as st
 
-from tests.scripts.runner import Command, run_script, scripts
+from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import config, show_all, zx
 from trioquorum.errors import Code, ConfigError, PeerProtocolError, RequestFailed
 from trioquorum.invariants import InvariantViolation

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, strategies as st
 
-from tests.scripts.runner import Command, run_script, scripts
+from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import payload, show, show_all, zx
 from trioquorum.zab.sync_plan import (
     DiskRecords,

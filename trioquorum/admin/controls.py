@@ -2,8 +2,8 @@
 
 Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends an
 ``ControlCommand``; ``ControlledPeers`` executes orders one at a time and publishes the peers' state; ``Controls`` is
-the admin port in front of it. ``local/ensemble.py`` implements the orders for processes, ``simulator/live.py`` for
-in-memory peers.
+the admin port in front of it. ``tools/local/ensemble.py`` implements the orders for processes, ``simulator/live.py``
+for in-memory peers.
 """
 
 from __future__ import annotations

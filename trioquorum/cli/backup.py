@@ -1,4 +1,4 @@
-"""The commands ``backup``, ``restore``, ``import`` and ``recover``. They are implemented in ``backup/``."""
+"""The commands ``backup``, ``restore``, ``import`` and ``recover``. They are implemented in ``tools/backup/``."""
 
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,7 @@ from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 
 if TYPE_CHECKING:
-    from trioquorum.backup.archive import Manifest
+    from trioquorum.tools.backup.archive import Manifest
 
 LEADER_TIMEOUT_S: Final = 30.0
 
@@ -78,10 +78,10 @@ def backup(
     here.
     """
     from trioquorum.admin.settings import read_token
-    from trioquorum.backup.archive import remove_old, timestamped_name
-    from trioquorum.backup.create import back_up_directory, back_up_ensemble
     from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
     from trioquorum.process.clocks import wall_clock_ms
+    from trioquorum.tools.backup.archive import remove_old, timestamped_name
+    from trioquorum.tools.backup.create import back_up_directory, back_up_ensemble
 
     with reporting_errors():
         options = ConnectionOptions(ensemble=ensemble, hosts=hosts, peers=peers, config=config)
@@ -136,7 +136,7 @@ def _print_backup(folder: Path, manifest: "Manifest") -> None:
 
 def _server(file: Path) -> ServerConfig:
     """Load the configuration of any one server from a ``peers.toml`` or a ``zoo.cfg``."""
-    from trioquorum.monitor.discovery import is_peers_toml
+    from trioquorum.tools.monitor.discovery import is_peers_toml
 
     return load_peers_toml(file, read_peers(file)[0].id) if is_peers_toml(file) else load_zoo_cfg(file)[0]
 
@@ -158,7 +158,7 @@ def restore(
     Stop all servers, restore the directories of all peers, then start them. Sessions are kept: a client can resume
     its session unless it has seen more than the backup holds. The others expire with their ephemerals.
     """
-    from trioquorum.backup.restoring import restore as fill
+    from trioquorum.tools.backup.restoring import restore as fill
 
     with reporting_errors():
         total = sum(file.stat().st_size for file in folder.glob("snapshot.*")) * (1 + len(data_dirs))
@@ -181,7 +181,7 @@ def import_(source: Path, *, log_dir: Path | None, to: Path | None, dry_run: boo
     Stop the server that uses the directory first. The original is not modified; `trioquorum serve` can use either the
     original or the copy.
     """
-    from trioquorum.backup.importing import inspect, size_of, take_over
+    from trioquorum.tools.backup.importing import inspect, size_of, take_over
 
     with reporting_errors():
         if (to is None) != dry_run:
@@ -247,7 +247,7 @@ def recover(
 
     Every directory receives the most recent history found among them. The old data is kept next to it.
     """
-    from trioquorum.backup.restoring import plan_recovery, recover as start_over
+    from trioquorum.tools.backup.restoring import plan_recovery, recover as start_over
 
     say = partial(typer.echo, err=as_json)
     with reporting_errors():

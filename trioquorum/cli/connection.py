@@ -25,8 +25,8 @@ from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.transport import Address
 
 if TYPE_CHECKING:
-    from trioquorum.monitor.discovery import EnsembleFile
-    from trioquorum.monitor.status import Target
+    from trioquorum.tools.monitor.discovery import EnsembleFile
+    from trioquorum.tools.monitor.status import Target
 
 ENSEMBLE_VARIABLE: Final = "TRIOQUORUM_ENSEMBLE"
 HOSTS_VARIABLE: Final = "ZOOKEEPER_HOSTS"
@@ -122,7 +122,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         path = self.names()[1]
         if path is None:
             return None
-        from trioquorum.monitor.discovery import read_ensemble_file
+        from trioquorum.tools.monitor.discovery import read_ensemble_file
 
         return read_ensemble_file(path)
 
@@ -165,7 +165,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             return _join_addresses(addresses)
         if not self.admin:
             return DEFAULT_HOSTS
-        from trioquorum.monitor.discovery import find_client_ports
+        from trioquorum.tools.monitor.discovery import find_client_ports
 
         return _join_addresses(find_client_ports(*self.admin_ports()))
 
@@ -196,7 +196,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             ConnectFailed: no admin port of the named ensemble is known.
         """
         from trioquorum.admin.settings import parse_origin, read_token
-        from trioquorum.monitor.discovery import find_admin_ports
+        from trioquorum.tools.monitor.discovery import find_admin_ports
 
         token = read_token(self.admin_token_file)
         if self.admin and self.peers is not None:
@@ -230,7 +230,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         Raises:
             ConfigError: none is.
         """
-        from trioquorum.monitor.discovery import select_admin_ports
+        from trioquorum.tools.monitor.discovery import select_admin_ports
 
         urls, token = self.admin_ports()
         if self.has_two_targets:

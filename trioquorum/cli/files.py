@@ -129,10 +129,10 @@ def _verify_files(paths: list[Path], *, as_json: bool) -> bool:
 
 def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> bool:
     """Verify the logs of a data directory and load it. Print advice and return False if there is a problem."""
-    from trioquorum.backup.directory import find_startup_problem, is_sole_copy
     from trioquorum.offline.folders import expand_paths
     from trioquorum.offline.logs import FileReport
     from trioquorum.storage.layout import find_layout, has_files
+    from trioquorum.tools.backup.directory import find_startup_problem, is_sole_copy
 
     layout = find_layout(data_dir, log_dir)
     files = expand_paths([data_dir], LOG, layout.configured[1]) if has_files(layout.logs, LOG) else []
@@ -154,8 +154,8 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
 
 def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"], *, is_alone: bool) -> str:
     """Return the least destructive remedy for a startup ``problem`` or for the problems in ``reports``."""
-    from trioquorum.backup.directory import find_dispensable_snapshot, find_last_good_zxid, is_repaired_by_purge
     from trioquorum.storage.advice import Remedy
+    from trioquorum.tools.backup.directory import find_dispensable_snapshot, find_last_good_zxid, is_repaired_by_purge
     from trioquorum.zab.losses import LossKind
 
     advice = "Restore a backup" if is_alone else _RESYNC_ADVICE

@@ -1,6 +1,6 @@
 """The commands ``ensemble`` and ``run``: local servers for experiments and tests.
 
-``ensemble`` starts one process per peer (``local/``). ``run`` keeps in-memory servers (``testing/zookeeper.py``)
+``ensemble`` starts one process per peer (``tools/local/``). ``run`` keeps in-memory servers (``testing/zookeeper.py``)
 running for the duration of a command, such as a test suite in any language.
 
 ``run`` forks the servers and then becomes its command, so signals, the exit status and file descriptors need no
@@ -51,7 +51,7 @@ def ensemble(
 
     To change a setting, edit the peers.toml in --data-dir. An edited file is kept, and determines the peers and ports.
     """
-    from trioquorum.local.ensemble import PEERS_FILE, assign_ports, page_port, read_edited_peers
+    from trioquorum.tools.local.ensemble import PEERS_FILE, assign_ports, page_port, read_edited_peers
 
     try:
         specs = assign_ports(peers, base_port)
@@ -85,7 +85,7 @@ def _require_agreement(file: Path, specs: Sequence[PeerSpec], peers: int, base_p
 
 async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level: str, page_port: int) -> int:
     """Run the ensemble until it exits or a signal arrives, and return the exit code."""
-    from trioquorum.local import ensemble as local
+    from trioquorum.tools.local import ensemble as local
 
     code = 0
     on_serving = partial(_print_how_to_connect, specs, data_dir)

@@ -97,7 +97,7 @@ def handover(
     as_json: JsonOption = False,
 ) -> None:
     """Transfer leadership to an up-to-date follower without an election."""
-    from trioquorum.monitor.admin_client import hand_over
+    from trioquorum.tools.monitor.admin_client import hand_over
 
     with reporting_errors():
         leader = hand_over(*options.verified_admin_ports(), to)

@@ -1,7 +1,7 @@
 """The commands ``status``, ``explain``, ``watch``, ``tasks`` and ``top``, which monitor running peers.
 
-``status`` queries client ports, the others query admin ports. ``monitor/`` sends the requests; this module declares the
-options and formats the output.
+``status`` queries client ports, the others query admin ports. ``tools/monitor/`` sends the requests; this module
+declares the options and formats the output.
 """
 
 import sys
@@ -21,11 +21,11 @@ from trioquorum.cli.shared import DEGRADED as DEGRADED, JsonOption, fail, print_
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.config import quorum_config
 from trioquorum.errors import ConfigError, ConnectFailed
-from trioquorum.monitor.admin_client import EnsembleLoad, fetch_load
-from trioquorum.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, silent_followers
 from trioquorum.offline.moments import format_time
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
+from trioquorum.tools.monitor.admin_client import EnsembleLoad, fetch_load
+from trioquorum.tools.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, silent_followers
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -86,8 +86,8 @@ def explain(
 
     Exits with 3 if a member could not be queried.
     """
-    from trioquorum.monitor.explaining import explain as explain_election, group_elections, summary
-    from trioquorum.monitor.feed_reader import histories
+    from trioquorum.tools.monitor.explaining import explain as explain_election, group_elections, summary
+    from trioquorum.tools.monitor.feed_reader import histories
 
     with reporting_errors():
         urls, token, problems = _find_report_ports(options, all_members=True)
@@ -119,7 +119,7 @@ def _find_report_ports(options: ConnectionOptions, *, all_members: bool = False)
 
     ``--admin`` selects peers, and the others are only named. With ``all_members`` they are queried too.
     """
-    from trioquorum.monitor.discovery import add_other_members, read_membership, select_admin_ports
+    from trioquorum.tools.monitor.discovery import add_other_members, read_membership, select_admin_ports
 
     urls, token, problems = options.all_admin_ports()
     is_selection, is_incomplete = bool(options.admin) and not all_members, bool(problems)
@@ -240,7 +240,7 @@ def _colour(peer: PeerStatus) -> str:
 
 
 async def _all_tasks(urls: list[str], token: str) -> "dict[str, TaskInfo | str]":
-    from trioquorum.monitor.feed_reader import fetch_tasks
+    from trioquorum.tools.monitor.feed_reader import fetch_tasks
 
     found: dict[str, TaskInfo | str] = {}
     await trio.lowlevel.checkpoint()
@@ -273,7 +273,7 @@ class Row(msgspec.Struct):
 def _describe_event(fact: "dict[str, Any]") -> str:
     """Format an event as ``explain`` does, or as ``name=value`` pairs if it is not an election event."""
     from trioquorum.admin.feed import convert_event
-    from trioquorum.monitor.explaining import describe_election_event
+    from trioquorum.tools.monitor.explaining import describe_election_event
 
     event = convert_event(fact)
     words = "" if event is None else describe_election_event(event)
@@ -351,7 +351,7 @@ async def _watch(urls: list[str], token: str) -> None:
     """Redraw the view from a Trio task instead of rich's refresh thread."""
     from rich.live import Live
 
-    from trioquorum.monitor.feed_reader import follow
+    from trioquorum.tools.monitor.feed_reader import follow
 
     board = Dashboard(urls)
     with Live(board.render(), auto_refresh=False) as live:

@@ -1,8 +1,8 @@
 """Where the past comes from, and the ``--at`` option of ``get``, ``ls``, ``stat`` and ``tree``.
 
 The source is a data directory (``offline/history.py``) or the admin ports of running peers
-(``monitor/admin_client.py``). Each source proves that its result is committed and complete. ``PastSource`` can also
-prove that the source belongs to the same ensemble as a client's session.
+(``tools/monitor/admin_client.py``). Each source proves that its result is committed and complete. ``PastSource`` can
+also prove that the source belongs to the same ensemble as a client's session.
 """
 
 import secrets
@@ -26,7 +26,6 @@ from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.walk import call_for_each
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import Code, ConfigError, ConnectFailed, RequestFailed
-from trioquorum.monitor.admin_client import NotAllowed, QueryFailed, fetch_tree, stream_changes
 from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import Json
 from trioquorum.offline.known_clients import CLIENTS_FILE, KnownClients
@@ -37,6 +36,7 @@ from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable
 from trioquorum.storage.contents import Kind, inspect_directory
+from trioquorum.tools.monitor.admin_client import NotAllowed, QueryFailed, fetch_tree, stream_changes
 from trioquorum.wire.records import Stat
 
 POLL_S: Final = 0.5

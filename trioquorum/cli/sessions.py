@@ -14,7 +14,7 @@ from trioquorum.offline.moments import format_time
 from trioquorum.process.printable import printable
 
 if TYPE_CHECKING:
-    from trioquorum.monitor.sessions import SessionInfo
+    from trioquorum.tools.monitor.sessions import SessionInfo
 
 COLUMNS: Final = ("session", "client", "server", "timeout ms", "requests", "connected since", "ephemerals")
 
@@ -28,7 +28,7 @@ def sessions(
     The servers must allow the four-letter words cons and dump, which by default they do only for their own machine.
     Exits with 3 if a member could not be queried.
     """
-    from trioquorum.monitor.sessions import list_sessions
+    from trioquorum.tools.monitor.sessions import list_sessions
 
     with reporting_errors():
         found = trio.run(partial(list_sessions, options.targets(), options.probe_tls()))

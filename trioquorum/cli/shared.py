@@ -19,7 +19,7 @@ from trioquorum.process.printable import json_line
 from trioquorum.transport import Address
 
 if TYPE_CHECKING:
-    from trioquorum.monitor.status import Target
+    from trioquorum.tools.monitor.status import Target
 
 DEFAULT_CLIENT_PORT: Final = 2181
 BASE_PORT: Final = 2181
@@ -76,7 +76,7 @@ def parse_hosts(text: str, *, tls: bool = False) -> list["Target"]:
         ConfigError: an address is invalid.
         ConnectFailed: ``text`` is ``dns-srv://name``, and the lookup failed.
     """
-    from trioquorum.monitor.status import Target
+    from trioquorum.tools.monitor.status import Target
 
     if text.startswith("dns-srv://"):
         from trioquorum.client.dns_srv import resolve_srv, split_srv

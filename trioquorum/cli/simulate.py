@@ -163,10 +163,10 @@ def _live(seed: int, peers: int, load: float, base_port: int) -> NoReturn:
     Raises:
         ConfigError: the port range is invalid.
     """
-    from trioquorum.local.ensemble import assign_ports, page_port
     from trioquorum.process.lifecycle import notice, print_error, run_until_signalled
     from trioquorum.simulator import live
     from trioquorum.testing.seeded import run_in_real_time
+    from trioquorum.tools.local.ensemble import assign_ports, page_port
 
     specs = assign_ports(peers, base_port)
     notice(f"simulating {counted(peers, 'peer')} in this process, seed {seed}; their data is discarded on exit")

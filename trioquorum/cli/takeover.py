@@ -13,8 +13,8 @@ from trioquorum.cli.shared import ClientCertificate, DryRun, ServerCaOption, rep
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.lifecycle import Exit
-from trioquorum.takeover.checks import Kind, Login, read_file
-from trioquorum.takeover.rolling_replace import Migration, Steps, Stuck, View
+from trioquorum.tools.takeover.checks import Kind, Login, read_file
+from trioquorum.tools.takeover.rolling_replace import Migration, Steps, Stuck, View
 
 COLUMNS: Final = ("id", "address", "runs", "role", "zxid")
 REPLACE_TIMEOUT_S: Final = 600

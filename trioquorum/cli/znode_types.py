@@ -17,8 +17,8 @@ from trioquorum.cli.shared import counted
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each
 from trioquorum.errors import ConfigError, ConnectFailed, StorageError
-from trioquorum.monitor.admin_client import FAN_OUT_TIMEOUT_S, NotAllowed, get_json
 from trioquorum.offline.json_format import Json, describe_kind
+from trioquorum.tools.monitor.admin_client import FAN_OUT_TIMEOUT_S, NotAllowed, get_json
 from trioquorum.tree.paths import parent_of
 from trioquorum.wire.records import Op, PathRequest
 from trioquorum.wire.znode_type import TYPE_QUERY, decode_stored_owner

@@ -22,9 +22,9 @@ from trioquorum.config.security import PeerTlsSettings
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
 from trioquorum.peer.tls_link import TlsLink
-from trioquorum.server.tls import Certificates, client_context, verify_host_name
-from trioquorum.server.tls_handshake import HandshakeFailed, tls_handshake
-from trioquorum.server.tls_session import TlsSession
+from trioquorum.server.tls.contexts import Certificates, client_context, verify_host_name
+from trioquorum.server.tls.handshake import HandshakeFailed, tls_handshake
+from trioquorum.server.tls.session import TlsSession
 from trioquorum.transport import (
     Address,
     ByteLink,

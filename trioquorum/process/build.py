@@ -1,4 +1,4 @@
-"""Identifies the build: pure Python, or with the hot modules compiled (``ops/compiling.py``)."""
+"""Identifies the build: pure Python, or with the hot modules compiled (``ops/packaging/compiling.py``)."""
 
 from datetime import UTC, datetime
 from pathlib import Path

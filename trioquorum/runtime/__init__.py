@@ -1,6 +1,6 @@
 """Probes into the internals of Python, Trio, AnyIO and other libraries, for the client and the embedded server.
 
-``ops/lint_internals.py`` keeps such code out of other packages. Each probe is tested in
+``ops/ci/lint_internals.py`` keeps such code out of other packages. Each probe is tested in
 ``tests/client/test_runtime.py``, which also runs with the lowest and the newest supported versions. A probe that finds
 an unknown layout calls ``report_unknown_layout``, and takes a conservative path whose cost is bounded.
 """

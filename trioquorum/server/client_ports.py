@@ -27,8 +27,8 @@ from trioquorum.server.stream_clients import LinkPort, PortListener
 from trioquorum.transport import WILDCARD_HOSTS, Address, Listener, Transports
 
 if TYPE_CHECKING:
-    from trioquorum.server.tls import Certificates
-    from trioquorum.server.tls_clients import TlsAcceptor
+    from trioquorum.server.tls.clients import TlsAcceptor
+    from trioquorum.server.tls.contexts import Certificates
 
 BACKLOG = 1024
 REBIND_RETRY_S = 1.0
@@ -53,7 +53,7 @@ class ClientPorts:
         self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
         self._certificates = certificates
         if certificates is not None:  # Import at startup: a running server may be unable to open the module.
-            from trioquorum.server.tls_clients import TlsAcceptor
+            from trioquorum.server.tls.clients import TlsAcceptor
 
             self._create_acceptor = partial(TlsAcceptor, shared, certificates)
         self._events = shared.events

@@ -1,6 +1,6 @@
 """A client port for sockets: accepts connections, and serves them or passes them to an I/O worker.
 
-On a TLS port an admitted connection first goes through its handshake (``server/tls_clients.py``). A plain one is
+On a TLS port an admitted connection first goes through its handshake (``server/tls/clients.py``). A plain one is
 offered to an I/O worker (``offload``). All others are served by this process (``server/sockets.py``). The listening
 socket belongs to ``ClientPorts``, and stays bound across role changes.
 """
@@ -25,8 +25,8 @@ from trioquorum.server.locality import source_ip
 from trioquorum.server.sockets import Polled, Sockets
 
 if TYPE_CHECKING:
-    from trioquorum.server.tls_clients import TlsAcceptor
-    from trioquorum.server.tls_session import TlsSocket
+    from trioquorum.server.tls.clients import TlsAcceptor
+    from trioquorum.server.tls.session import TlsSocket
 
 # One task for all client sockets, a batch per wake-up (design §2.5).
 #

@@ -1,6 +1,6 @@
 """Encodes and decodes the length-prefixed jute fields, ustring and buffer (client-protocol §2).
 
-Integers are read and written with ``librt``, which compiled modules inline (``ops/compiling.py``).
+Integers are read and written with ``librt``, which compiled modules inline (``ops/packaging/compiling.py``).
 """
 
 import codecs

@@ -1,7 +1,8 @@
 """Maps the keys of ``zoo.cfg`` to settings (config §3, §4).
 
 ``KEYS``, at the end, has one row per key: how ZooKeeper parses its value, and the corresponding setting. A setting's
-type, default and meaning are declared once, in its struct; ``ops/configuration.py`` generates the manual from both.
+type, default and meaning are declared once, in its struct; ``ops/docgen/configuration.py`` generates the manual from
+both.
 
 It is preceded by the ignored keys, the four-letter word whitelist, and the ``trioquorum.<name>`` keys, which expose
 settings that ZooKeeper does not have.

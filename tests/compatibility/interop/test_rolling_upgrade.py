@@ -1,0 +1,107 @@
+"""A rolling upgrade from format version 1 to this version, and the downgrade, while clients write."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from kazoo.client import KazooClient
+
+from tests.kit.gaps import Writing
+from tests.kit.processes import Ensemble, wait_until
+
+pytestmark = pytest.mark.realtime
+
+FIRST = "7e5fbe3"
+"""The commit with which format version 1 began."""
+
+START = "import sys; sys.path[:0] = {paths!r}; from trioquorum.cli import main; main()"
+
+
+class Upgrading(Ensemble):
+    """Peers in ``old`` run the earlier version."""
+
+    def __init__(self, folder: Path, earlier: Path) -> None:
+        super().__init__(folder, tick_time_ms=500)
+        self.old = set(self.ids)
+        self._paths = [str(earlier), str(earlier / "transports")]
+
+    def program(self, i: int) -> list[str]:
+        return ["-c", START.format(paths=self._paths)] if i in self.old else super().program(i)
+
+
+@pytest.fixture(scope="module")
+def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Extract the source of the earlier version from this repository's history."""
+    here = Path(__file__).parents[3]
+    packed = subprocess.run(["git", "-C", here, "archive", FIRST], capture_output=True, check=False)
+    if packed.returncode:
+        pytest.skip(f"the history of this repository does not reach back to {FIRST}")
+    folder = tmp_path_factory.mktemp("earlier")
+    subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
+    said = subprocess.run(
+        [sys.executable, "-c", START.format(paths=[str(folder), str(folder / "transports")]), "handover"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "No such command" in said.stderr, "it is not the earlier version that runs"
+    return folder
+
+
+def test_rolling_upgrade_loses_no_writes_and_pauses_briefly(
+    tmp_path: Path, earlier: Path, record_property: Callable[[str, object], None]
+) -> None:
+    with Upgrading(tmp_path, earlier) as ensemble:
+        ensemble.start().wait_serving()
+        with Writing([ensemble.host(i) for i in ensemble.ids]) as writing:
+            leader = ensemble.leader()
+            for i in [*ensemble.followers(), leader]:
+                assert ensemble.stop(i) == 0
+                ensemble.old.remove(i)
+                ensemble.start(i)
+                ensemble.wait_serving()
+            gaps = {"upgrade": writing.longest_ms()}
+            leader = ensemble.leader()
+            began = writing.now()
+            assert ensemble.stop(leader) == 0
+            wait_until("another one leads", lambda: any(mode == "leader" for mode in ensemble.modes().values()))
+            count = len(writing.acknowledged)
+            wait_until("writes go on", lambda: len(writing.acknowledged) > count + 10)
+            gaps["handover"] = writing.longest_ms(began)
+            successor = ensemble.leader()
+        assert any(
+            "has transferred leadership to" in event["reason"] for event in ensemble.events(successor, "state_changed")
+        )
+        client: KazooClient = ensemble.client(successor)
+        client.sync("/")
+        lost = {path.removeprefix("/") for path in writing.acknowledged} - set(client.get_children("/"))
+        client.stop()
+        client.close()
+    for name, gap_ms in gaps.items():
+        record_property(f"longest gap between acknowledged writes, {name}, ms", round(gap_ms))
+        print(f"{name}: {gap_ms:.0f} ms")
+    assert lost == set()
+    assert max(gaps.values()) < 2000
+
+
+def test_rolling_downgrade_loses_no_writes(tmp_path: Path, earlier: Path) -> None:
+    with Upgrading(tmp_path, earlier) as ensemble:
+        ensemble.old.clear()
+        ensemble.start().wait_serving()
+        with Writing([ensemble.host(i) for i in ensemble.ids]) as writing:
+            leader = ensemble.leader()
+            for i in [*ensemble.followers(), leader]:
+                assert ensemble.stop(i) == 0
+                ensemble.old.add(i)
+                ensemble.start(i)
+                ensemble.wait_serving()
+            count = len(writing.acknowledged)
+            wait_until("writes go on", lambda: len(writing.acknowledged) > count + 10)
+        client: KazooClient = ensemble.client(ensemble.leader())
+        client.sync("/")
+        lost = {path.removeprefix("/") for path in writing.acknowledged} - set(client.get_children("/"))
+        client.stop()
+        client.close()
+    assert lost == set()

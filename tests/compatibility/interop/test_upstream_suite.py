@@ -1,0 +1,70 @@
+"""A few quick classes of the upstream test suites, and their harness. ``ops/nightly upstream`` runs them all."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.compatibility.interop.upstream_suite import building
+from tests.compatibility.interop.upstream_suite.results import (
+    ALL_METHODS,
+    CLASSES,
+    EXCLUDED,
+    INTENDED,
+    OURS,
+    REFEREE,
+    count,
+)
+from tests.compatibility.interop.upstream_suite.running import run_suite
+
+QUICK = {
+    "StatTest": ALL_METHODS,
+    "MultiOperationTest": "testCreate2",
+    "SaslDigestAuthOverSSLTest": ALL_METHODS,
+    "ReconfigLegacyTest": "testConfigFileBackwardCompatibility",
+    "TestTransactionsNew": "testBasic",
+}
+
+
+@pytest.mark.realtime
+@pytest.mark.skipif(
+    not building.is_installed(), reason="run python -m tests.compatibility.interop.upstream_suite --install"
+)
+@pytest.mark.parametrize("name", QUICK)
+async def test_upstream_class_passes(name, tmp_path):
+    selected = {CLASSES[name]: QUICK[name]}
+    tally = await run_suite(selected, tmp_path, retries=0)
+    assert tally.passed, tally.summary()
+    assert not tally.failed + tally.failed_with_referee, tally.summary()
+    log = tmp_path / OURS / f"{CLASSES[name]}.log"
+    log.unlink()
+    assert await run_suite(selected, tmp_path) == tally
+    assert not log.exists(), "a finished class ran again"
+
+
+def test_only_passing_tests_count_as_alike(tmp_path):
+    words, unfinished = CLASSES["FourLetterWordsTest"], CLASSES["StatTest"]
+    outcomes = {
+        OURS: "a failed,a passed,b failed,c failed,d failed,e serverless,testFourLetterWords failed,(class) failed",
+        REFEREE: "b passed,c failed,testFourLetterWords passed,(class) failed",
+    }
+    for server, listed in outcomes.items():
+        (tmp_path / server).mkdir()
+        lines = ("\t".join([*each.split(), "0", ""]) + "\n" for each in listed.split(","))
+        (tmp_path / server / f"{words}.tsv").write_text("".join(lines))
+    tally = count(tmp_path, [words, unfinished])
+    assert [[each.partition("#")[2].partition(":")[0] for each in verdict] for verdict in tally] == [
+        ["a"],
+        ["testFourLetterWords"],
+        ["b", "d", "(class)", "(class)"],
+        ["c"],
+        [],
+    ]
+
+
+def test_every_exclusion_has_a_reason_and_deliberate_ones_are_documented():
+    differences = (Path(__file__).parents[3] / "ops/docs/differences.md").read_text(encoding="utf-8")
+    for test, reason in EXCLUDED.items():
+        name = test.partition("#")[0]
+        assert name in CLASSES
+        assert reason.startswith((INTENDED, "internals:", "plug-in:", "harness:", "network:")), test
+        assert not reason.startswith(INTENDED) or f"`{name}`" in differences, test

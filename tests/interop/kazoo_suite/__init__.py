@@ -1,4 +1,0 @@
-"""Run kazoo's own tests against trioquorum, or against Apache ZooKeeper as the reference.
-
-See ``python -m tests.interop.kazoo_suite --help``. ``cluster`` replaces kazoo's server launcher.
-"""

@@ -1,4 +1,0 @@
-"""Scripted sessions of the unmodified zkCli, with transcripts recorded from Apache ZooKeeper.
-
-See ``python -m tests.interop.zkcli --help`` for how to record them again.
-"""

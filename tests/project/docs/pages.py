@@ -1,0 +1,54 @@
+"""Discovers the pages of the documentation, and extracts their code blocks."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+PAGES = sorted(
+    file.relative_to(ROOT).as_posix()
+    for pattern in ("*.md", "ops/**/*.md", "bench/**/*.md")
+    for file in ROOT.glob(pattern)
+)
+
+VARYING = (
+    (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}", "TIME"),
+    (r"session 0x[0-9a-f]+ from 127\.0\.0\.1:\d+", "SESSION"),
+    (r"--ensemble 127\.0\.0\.1:\d+", "ENSEMBLE"),
+)
+
+
+def read(page):
+    return (ROOT / page).read_text("utf-8")
+
+
+def all_blocks(page):
+    """Return the language and the text of each fenced block."""
+    return re.findall(r"^```(\w*)\n(.*?)^```", read(page), re.DOTALL | re.MULTILINE)
+
+
+def blocks(page, language):
+    return [text for kind, text in all_blocks(page) if kind == language]
+
+
+def own_test(page):
+    """Return the test file that the page names for its code blocks, or None if the generic tests run them."""
+    found = re.search(r"^<!-- Run by (\S+) -->$", read(page), re.MULTILINE)
+    return found and found[1]
+
+
+def file_name(program):
+    """Return the file name in a program's first-line comment, or None."""
+    found = re.match(r"# ([\w.]+\.py)\b", program)
+    return found and found[1]
+
+
+def steps(transcript):
+    """Split a ``console`` block into commands, each with its output."""
+    return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", transcript, re.MULTILINE)
+
+
+def normalize(output):
+    """Replace the times, sessions and ports in a command's output with placeholders."""
+    for pattern, name in VARYING:
+        output = re.sub(pattern, name, output)
+    return output.strip()

@@ -1,0 +1,158 @@
+"""What the pages show is true: commands parse, files load, links and names lead somewhere, every option has help."""
+
+import ast
+import re
+import shlex
+import tomllib
+from collections.abc import Iterator
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+from kazoo.client import KazooClient
+from typer.main import get_command
+
+from tests.project.docs.pages import PAGES, ROOT, blocks, read
+from trioquorum import cli
+from trioquorum.cli.znodes import ClientExit
+from trioquorum.config import load_peers_toml
+from trioquorum.process.lifecycle import Exit
+
+OF_OTHERS = {
+    ".",
+    "/opt/trioquorum/bin/pip",
+    "apt",
+    "chrt",
+    "cp",
+    "curl",
+    "echo",
+    "keytool",
+    "kubectl",
+    "openssl",
+    "pip",
+    "podman",
+    "podman-compose",
+    "pytest",
+    "python",
+    "python3",
+    "systemctl",
+    "zkCli.sh",
+}
+"""Programs that the pages show and this package does not bring."""
+COMMANDS: dict[str, Any] = get_command(cli.app).commands  # type: ignore[attr-defined]
+
+
+def shell_lines() -> Iterator[tuple[str, list[str]]]:
+    """Every command shown, as its words, comments left out."""
+    for page in PAGES:
+        for block in blocks(page, "sh"):
+            for line in block.replace("\\\n", " ").splitlines():
+                if words := shlex.split(line.removeprefix("TRIOQUORUM_COMPILE=1 "), comments=True):
+                    yield page, words
+
+
+@pytest.mark.parametrize(("page", "words"), list(shell_lines()), ids=str)
+def test_documented_command_exists(page: str, words: list[str]) -> None:
+    if words[0] == "trioquorum":
+        assert words[1] in COMMANDS, f"{page} shows trioquorum {words[1]}"
+        COMMANDS[words[1]].make_context(words[1], words[2:])  # raises when an option is unknown
+    elif words[:2] == ["python", "-m"]:
+        assert find_spec(words[2]), f"{page} shows python -m {words[2]}"
+    elif words[0].startswith("ops/"):
+        assert (ROOT / words[0]).stat().st_mode & 0o111, f"{words[0]} is not executable"
+    else:
+        assert words[0] in OF_OTHERS, f"{page} shows {words[0]}, which nothing here checks"
+
+
+def test_every_command_and_option_has_help() -> None:
+    assert set(COMMANDS) >= {"serve", "ensemble", "status"}
+    for name, command in COMMANDS.items():
+        assert command.help, f"{name} has no help"
+        for option in command.params:
+            assert option.help, f"{name} {option.opts[0]} has no help"
+            assert option.help.rstrip("].").strip(), f"{name} {option.opts[0]} has no help"
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "toml")])
+def test_documented_configs_load_for_every_peer(page: str, tmp_path: Path) -> None:
+    """What a page shows belongs together; without peers it is added to the file that has them."""
+    shown = "".join(blocks(page, "toml"))
+    if "[[peer]]" not in shown:
+        shown = blocks("ops/docs/configuration.md", "toml")[0] + shown
+    file = tmp_path / "peers.toml"
+    file.write_text(shown)
+    ids = [peer["id"] for peer in tomllib.loads(shown)["peer"]]
+    assert len(ids) > 1
+    assert [load_peers_toml(file, i, tmp_path).my_id for i in ids] == ids
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_documented_programs_use_existing_api(page: str) -> None:
+    for block in blocks(page, "python"):
+        tree = ast.parse(block)
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ImportFrom) and node.module is not None:
+                assert all(hasattr(import_module(node.module), alias.name) for alias in node.names), node.module
+            elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "client":
+                assert "KazooClient" not in block or hasattr(KazooClient, node.attr), node.attr
+
+
+def test_runbook_lists_every_exit_code() -> None:
+    listed = re.findall(r"^\| (\d+) \|", (ROOT / "ops/runbook.md").read_text(), re.MULTILINE)
+    assert [int(code) for code in listed] == sorted(Exit)
+
+
+def test_unreleased_changelog_has_only_additions() -> None:
+    """Until something is released, nothing has changed for anybody."""
+    headings = re.findall(r"^##.*$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert headings == ["## Unreleased", "### Added"]
+
+
+def anchors(page: Path) -> set[str]:
+    """What can stand behind ``#`` in a link to the page: its headings as GitHub writes them."""
+    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_links_resolve(page: str) -> None:
+    for target in re.findall(r"\]\(([^)]+)\)", (ROOT / page).read_text()):
+        if "://" not in target:
+            name, _, anchor = target.partition("#")
+            file = (ROOT / page).parent / name if name else ROOT / page
+            assert file.exists(), target
+            assert not anchor or anchor in anchors(file), target
+
+
+@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.slow
+def test_referenced_files_and_methods_exist(page: str) -> None:
+    text = (ROOT / page).read_text()
+    folders = [ROOT, ROOT / "trioquorum", (ROOT / page).parent]
+    for name in re.findall(r"`([\w/]+/\w+\.py)`", text):
+        assert any((folder / name).is_file() for folder in folders), name
+    sources = [it.read_text() for it in (ROOT / "trioquorum").rglob("*.py")]
+    for owner, method in re.findall(r"`([A-Z]\w+)\.([a-z_]+)`", text):
+        if "AuthenticationProvider" not in owner:  # keys of zoo.cfg
+            assert any(f"class {owner}" in it and f"def {method}(" in it for it in sources), (owner, method)
+
+
+def test_terminal_page_lists_every_exit_code() -> None:
+    listed = re.findall(
+        r"(\d) [a-z]", read("ops/docs/terminal.md").partition("## Exit codes")[2].strip().rpartition("\n\n")[2]
+    )
+    assert [int(code) for code in listed] == [0, 1, 2, *sorted(ClientExit)[1:]]
+
+
+def test_readme_links_to_every_section_of_the_manual() -> None:
+    sections = re.findall(r"^## (\w+)$", read("ops/docs/index.md"), re.MULTILINE)
+    assert re.findall(r"\[(\w+)\]\(ops/docs/index\.md#", read("README.md")) == sections
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("ops/") or page == "README.md"])
+def test_examples_use_the_conventional_client_names(page: str) -> None:
+    assert not re.findall(
+        r"\.(?:held|kept)\(|\.(?:token|leads)\b|\bplace\.\w|current_place|\b(?:Holding|KeptCounter)\b", read(page)
+    )

@@ -1,0 +1,81 @@
+"""The rules of the house that no linter knows."""
+
+import ast
+import re
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+import grimp
+import pytest
+
+ROOT = Path(__file__).parents[3]
+PACKAGES = ["trioquorum", "transports"]
+FUNCTION_LINES_MAX = 70
+
+_TEXT = (".py", ".md", "")
+
+
+def modules(*folders: str) -> list[Path]:
+    return sorted(file for folder in folders for file in (ROOT / folder).rglob("*.py"))
+
+
+def name(file: Path) -> str:
+    return str(file.relative_to(ROOT))
+
+
+def test_function_length_is_limited() -> None:
+    long: list[str] = []
+    for file in modules(*PACKAGES):
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                lines = (node.end_lineno or 0) - node.lineno + 1
+                if lines > FUNCTION_LINES_MAX:
+                    long.append(f"{name(file)}:{node.lineno} {node.name}, {lines} lines")
+    assert long == []
+
+
+@pytest.mark.parametrize("package", ["trioquorum.peer"])
+def test_no_import_cycles(package: str) -> None:
+    """Each can be read after those that it imports, also where it imports them for their types alone."""
+    graph = grimp.build_graph("trioquorum", exclude_type_checking_imports=False, cache_dir=None)
+    imports = {
+        module: graph.find_modules_directly_imported_by(module)
+        for module in graph.find_descendants(package) | {package}
+    }
+    while leaves := {file for file, imported in imports.items() if imported.isdisjoint(imports)}:
+        imports = {file: imported for file, imported in imports.items() if file not in leaves}
+    assert sorted(imports) == []
+
+
+def test_no_todo_markers() -> None:
+    mark = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|NotImplementedError\b")
+    assert [name(file) for file in modules(*PACKAGES, "bench") if mark.search(file.read_text())] == []
+
+
+@pytest.mark.parametrize("folder", [*PACKAGES, "tests", "ops", "bench"])
+def test_no_machine_specific_paths(folder: str) -> None:
+    """A path of somebody's home or checkout works there only."""
+    files = [file for file in sorted((ROOT / folder).rglob("*")) if file.is_file() and file.suffix in _TEXT]
+    path = re.compile(r"/(home|root|work|Users)/\w")
+    assert [name(file) for file in files if path.search(file.read_text())] == []
+
+
+def test_every_package_has_init_file() -> None:
+    folders = {file.parent for file in modules("trioquorum")} - {ROOT / "trioquorum"}
+    assert [name(folder) for folder in sorted(folders) if not (folder / "__init__.py").is_file()] == []
+
+
+def test_import_graph_is_topologically_sortable() -> None:
+    """Also not for their types alone: each file can be read, and tested, without those that use it.
+
+    The package itself is no file of these: it is a door to what is in it, and holds the version.
+    """
+    names = {".".join(file.relative_to(ROOT).with_suffix("").parts): file for file in modules("trioquorum")}
+    names = {dotted.removesuffix(".__init__"): file for dotted, file in names.items()}
+    needs: dict[str, set[str]] = {}
+    for dotted, file in names.items():
+        found = (node for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.ImportFrom))
+        asked = {(f"{node.module}.{each.name}", node.module or "") for node in found for each in node.names}
+        needs[dotted] = {full if full in names else module for full, module in asked} - {"trioquorum", dotted}
+    del needs["trioquorum"]
+    TopologicalSorter(needs).prepare()  # raises when there is a loop, and names it

@@ -1,0 +1,186 @@
+"""The programs of "In your service" run as shown, under the real frameworks."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - concurrent HTTP requests
+from contextlib import ExitStack, suppress
+from itertools import groupby
+from textwrap import dedent
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+
+from tests.kit.processes import free_ports, wait_until
+from tests.project.docs.pages import read
+from trioquorum.client.blocking import Client, Election, Lock
+
+pytestmark = [pytest.mark.realtime, pytest.mark.long]
+
+PAGE = read("ops/docs/in-your-service.md")
+WORKERS = 2
+WITHIN_S = 90
+
+
+@pytest.fixture
+def start(tmp_path, zookeeper):
+    """Start a Python command in a directory with the page's files; it is killed with its children afterwards."""
+
+    def start(*arguments, folder=tmp_path, stdout=None, **variables):
+        folder.mkdir(exist_ok=True)
+        for text, name in re.findall(r"^```python\n(# (\S+)\n.*?)^```", PAGE, re.DOTALL | re.MULTILINE):
+            (folder / name).write_text(text)
+        env = os.environ | {"ZOOKEEPER_HOSTS": zookeeper.hosts, "HOME": str(tmp_path), **variables}
+        command = [sys.executable, *map(str, arguments)]
+        process = stack.enter_context(
+            subprocess.Popen(command, cwd=folder, env=env, stdout=stdout, start_new_session=True)
+        )
+        stack.callback(kill, process)
+        return process
+
+    def kill(process):
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def operator(zookeeper):
+    with Client(zookeeper.hosts) as client:
+        client.create("/settings/limit", b"old", parents=True)
+        yield client
+
+
+def fetch(port, path, method="GET"):
+    request = Request(f"http://127.0.0.1:{port}{path}", method=method)
+    with suppress(ConnectionError, OSError), build_opener(ProxyHandler({})).open(request, timeout=30) as response:
+        return json.load(response)
+    return None
+
+
+def check_settings_and_locks(port, operator):
+    """Return the status of each worker, once all of them have seen a changed setting."""
+    wait_until("it serves", lambda: fetch(port, "/status"), WITHIN_S)
+    operator.set("/settings/limit", b"new")
+    statuses = {}
+    with ThreadPoolExecutor(6) as pool:
+
+        def all_follow():
+            statuses.update({each["pid"]: each for each in pool.map(fetch, [port] * 6, ["/status"] * 6) if each})
+            return [each["limit"] for each in statuses.values()] == ["new"] * WORKERS
+
+        wait_until("every worker follows the setting", all_follow, WITHIN_S)
+        with Lock(operator, "/locks/order-7").held() as place:
+            orders = [pool.submit(fetch, port, "/orders/7", "POST") for _ in range(6)]
+            wait_until("a worker waits", lambda: len(Lock(operator, "/locks/order-7").contenders()) > 1)
+            assert not any(order.done() for order in orders)
+        assert len({order.result()["token"] for order in orders if order.result()["token"] > place.token}) == 6
+    return statuses
+
+
+def test_fastapi(start, operator):
+    pytest.importorskip("uvicorn")
+    (port,) = free_ports(1)
+    server = start("-m", "uvicorn", "api:app", "--workers", WORKERS, "--port", port, "--log-level", "warning")
+    statuses = check_settings_and_locks(port, operator)
+    leader = wait_until("one leads", Election(operator, "/api-leader").leader)
+    assert {pid for pid, status in statuses.items() if status["leads"]} <= {int(leader.name)}
+    server.terminate()
+    server.wait(WITHIN_S)
+    assert Election(operator, "/api-leader").candidates() == []
+
+
+@pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
+def test_flask_with_a_scheduler_under_gunicorn(options, start, operator):
+    """gunicorn finds ``gunicorn.conf.py`` in the working directory."""
+    pytest.importorskip("gunicorn")
+    (port,) = free_ports(1)
+    start("-m", "gunicorn", "web:app", "--workers", WORKERS, "--bind", f"127.0.0.1:{port}", *options)
+    workers = check_settings_and_locks(port, operator)
+
+    def reports():
+        names = sorted(operator.get_children("/reports")) if operator.exists("/reports") else []
+        return [tuple(map(int, operator.get(f"/reports/{name}")[0].split())) for name in names]
+
+    first = wait_until("the job runs repeatedly", lambda: reports()[2:], WITHIN_S)[0][0]
+    os.kill(first, signal.SIGTERM)
+    wait_until("another worker runs it", lambda: reports()[-1][0] != first, WITHIN_S)
+    (old, old_token), (new, new_token) = (term for term, _ in groupby(reports()))
+    assert {old, new} == set(workers)
+    assert old_token < new_token
+
+
+def test_celery(start, operator, tmp_path):
+    pytest.importorskip("celery")
+    folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "broker"))
+    (tmp_path / "broker").mkdir()
+    (tmp_path / "config.py").write_text(f"broker_url = 'filesystem://'\nbroker_transport_options = {folders!r}\n")
+    operator.create("/accounts/7", b"100", parents=True)
+    configured = {"CELERY_CONFIG_MODULE": "config", "C_FORCE_ROOT": "1"}
+    sender = start("-c", "import tasks\nfor _ in range(12): tasks.withdraw.delay(7, 5)", **configured)
+    assert sender.wait(WITHIN_S) == 0
+    with Lock(operator, "/locks/account-7").held():
+        start("-m", "celery", "-A", "tasks", "worker", "--concurrency", 3, "--prefetch-multiplier", 0, **configured)
+        contenders = Lock(operator, "/locks/account-7").contenders
+        wait_until("three processes wait", lambda: len({name[:16] for name in contenders()}) == 4, WITHIN_S)
+    wait_until("no withdrawal is lost", lambda: operator.get("/accounts/7")[0] == b"40", WITHIN_S)
+
+
+def test_embedded_cluster(start, tmp_path):
+    members, output = [f"127.0.0.1:{port}" for port in free_ports(3)], tmp_path / "output"
+    with output.open("ab") as file:
+        variables = {"MEMBERS": ",".join(members), "SECRET": "example"}
+        instances = [
+            start("service.py", folder=tmp_path / str(number), stdout=file, ME=me, **variables)
+            for number, me in enumerate(members)
+        ]
+    wait_until("one leads", lambda: "leading with token" in output.read_text(), WITHIN_S)
+    assert [each.poll() for each in instances] == [None] * 3
+    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/docs/embedding.md"), re.DOTALL)[1])
+
+    def is_ready():
+        return start("-c", probe, folder=tmp_path / "0").wait(WITHIN_S) == 0
+
+    wait_until("the manifest's readiness probe succeeds", is_ready, WITHIN_S)
+    for instance in instances[1:]:
+        instance.terminate()
+        assert instance.wait(WITHIN_S) == 0, "SIGTERM leaves the block"
+    wait_until("the probe fails without a quorum", lambda: not is_ready(), WITHIN_S)
+
+
+GEVENT = {
+    "blocking client": "from trioquorum.client.blocking import Client; Client().start()",
+    "server": "import trioquorum; trioquorum.Server('data', '127.0.0.1:0').start()",
+    "cluster": "import trioquorum; trioquorum.cluster('127.0.0.1:1', ['127.0.0.1:1'], 'data').start()",
+}
+
+
+@pytest.mark.parametrize(
+    "imported", ["", "import trioquorum.embedding.cluster; trioquorum.Server; "], ids=["after", "before"]
+)
+@pytest.mark.parametrize("feature", GEVENT)
+def test_gevent_gives_a_clear_error(feature, imported, tmp_path, zookeeper):
+    pytest.importorskip("gevent")
+    use = GEVENT[feature].replace("Client()", f"Client({zookeeper.hosts!r})")
+    program = f"{imported}import gevent.monkey; gevent.monkey.patch_all(); {use}"
+    ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert re.match("RuntimeError: .* does not work after gevent's monkey patching", ran.stderr.splitlines()[-1])
+
+
+def test_kazoo_works_under_gevent(start, operator):
+    pytest.importorskip("gevent")
+    program = """if True:
+        import gevent.monkey, os; gevent.monkey.patch_all()
+        from kazoo.client import KazooClient
+        from kazoo.handlers.gevent import SequentialGeventHandler
+        client = KazooClient(os.environ["ZOOKEEPER_HOSTS"], handler=SequentialGeventHandler())
+        client.start()
+        assert not client.Lock("/lock").acquire(blocking=False) and client.Lock("/free").acquire()
+    """
+    with Lock(operator, "/lock").held():
+        assert start("-c", program).wait(WITHIN_S) == 0

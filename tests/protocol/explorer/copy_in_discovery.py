@@ -1,0 +1,85 @@
+"""A design that was tried and not adopted: elect any peer that reaches a quorum, and let it copy the best history of
+that quorum during discovery, instead of transferring a history before the election (quorum-protocol §5.3).
+"""
+
+from dataclasses import dataclass
+
+from tests.protocol.explorer.election import ElectionModel, Elections
+from tests.protocol.explorer.processes import Constant
+from tests.protocol.explorer.replica import Leading
+from tests.protocol.explorer.replication import Replication, ReplicationModel, World
+from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.standing import knowledge
+
+
+@dataclass(frozen=True)
+class CopyingElections(Elections):
+    """``upgraded`` are the peers that use this design; the others run the production election."""
+
+    upgraded: tuple = ()
+
+    def model(self):
+        return CopyingElectionModel(self)
+
+
+class CopyingElection(Election):
+    def _may_exchange_history(self):
+        return False
+
+    def _best_linked(self):
+        """Vote for the best peer with a quorum, even if its history is worse than this peer's."""
+        able = [
+            (it.peer_epoch, it.zxid, sid) for sid, it in self._reports.items() if it.has_quorum and self._is_linked(sid)
+        ]
+        if not able or self._has_quorum(self._received_from):
+            able.append((self._initial.peer_epoch, self._initial.zxid, self._my_id))
+        epoch, zxid, sid = max(able)
+        return Vote(sid, zxid, self.round, epoch)
+
+
+class CopyingElectionModel(ElectionModel):
+    def new_machine(self, sid):
+        return super().new_machine(sid, CopyingElection if sid in self.bounds.upgraded else Election)
+
+    def outranks(self, sid, leader):
+        return False  # Electing a peer with a worse history is the point of this design.
+
+    def history_for_rule_a(self, leader, peer):
+        return leader.history if leader.sid in self.bounds.upgraded else peer.history
+
+
+@dataclass(frozen=True)
+class CopyingReplication(Replication):
+    def model(self):
+        return CopyingReplicationModel(self)
+
+
+class CopyingLeading(Leading):
+    """Before it counts the promise of a voter with a better history, the leader takes that history and its epoch."""
+
+    def on_promise(self, peer, sid, current, zxid):
+        if self.machine is None and current > 0 and knowledge(current, zxid) > knowledge(peer.current, peer.last_zxid):
+            peer.outputs.append(("copy", sid, current, zxid))
+        else:
+            super().on_promise(peer, sid, current, zxid)
+
+    def copied(self, peer, sid, current, zxid, log):
+        peer.replace_log(log, current)
+        peer.set_epochs(peer.accepted, current)
+        self.applied = len(log)
+        self.agreement.set_leader_summary(current, zxid)
+        super().on_promise(peer, sid, current, zxid)
+        self.advance(peer)
+
+
+class CopyingWorld(World):
+    def on_copy(self, leader, sid, current, zxid):
+        if (sid, leader) in self.down:
+            self.call(leader, "on", "copied", sid, current, zxid, Constant(self.peer(sid).log))
+
+
+class CopyingReplicationModel(ReplicationModel):
+    leader_role = CopyingLeading
+
+    def world(self, state):
+        return CopyingWorld(self, state)

@@ -1,0 +1,166 @@
+"""The bounds that are searched. ``ops/docs/verification.md`` lists them with their state counts."""
+
+from itertools import combinations, permutations
+
+from tests.protocol.explorer.copy_in_discovery import CopyingElections, CopyingReplication
+from tests.protocol.explorer.election import Elections
+from tests.protocol.explorer.losses import FAULTS
+from tests.protocol.explorer.replication import Replication
+from tests.protocol.explorer.rollbacks import Rollbacks
+
+ATOMIC_JOIN = ("up", "handshake")
+ATOMIC_JOIN_AND_FLUSH = (*ATOMIC_JOIN, "flush")
+
+
+def subsets(items):
+    items = tuple(items)
+    return tuple(some for size in range(len(items) + 1) for some in combinations(items, size))
+
+
+def both_ways(pairs):
+    return tuple(link for a, b in pairs for link in ((a, b), (b, a)))
+
+
+ANY_CUTS_OF_THREE = subsets(permutations((1, 2, 3), 2))
+"""All 64 combinations of working, cut and one-way links."""
+ANY_CUTS_OF_FOUR = tuple(both_ways(pairs) for pairs in subsets(combinations((1, 2, 3, 4), 2)))
+ANY_CUTS_OF_FIVE = tuple(both_ways(pairs) for pairs in subsets(combinations((1, 2, 3, 4, 5), 2)))
+"""All 1,024 combinations of working and cut links."""
+HUB = tuple(permutations((2, 3, 4, 5), 2))
+"""Only peer 1 is linked to the others."""
+HUBS = (HUB, *((*HUB, link) for link in both_ways([(1, 2), (1, 4)])))
+"""A hub, also with one of its own links working one way only."""
+TWO_HUBS = tuple((*permutations((2, 3, 4), 2), *both_ways((1, b) for b in cut)) for cut in subsets((2, 3, 4, 5)))
+"""Peer 5 is the hub of peers 2 to 4, and peer 1 has any combination of links."""
+
+
+def only(**peers):
+    return tuple((action.replace("_", "-"), sids) for action, sids in peers.items())
+
+
+SCENARIOS = {
+    "early-commit": Replication(
+        writes=1, rejoins=1, crashes=1, early_commit=True, only=only(join=(2,), crash=(2,), crash_during=(2,))
+    ),
+    "early-commit-two-writes": Replication(
+        writes=2, rejoins=1, early_commit=True, setup="crash 3", only=only(join=(2,))
+    ),
+    "early-commit-sync": Replication(writes=2, syncs=1, early_commit=True, setup="crash 3", only=only(join=())),
+    "new-term": Replication(terms=1, writes=1),
+    "two-terms": Replication(terms=2, writes=1, instant=("up", "flush"), only=only(lead=(2, 3))),
+    "crash-in-synchronization": Replication(terms=1, writes=1, crashes=1, instant=("up",), only=only(lead=(1, 2))),
+    "snapshots": Replication(terms=1, writes=1, crashes=1, snapshots=True, instant=("up",), only=only(lead=(1, 2))),
+    "deposed-sync": Replication(
+        terms=1, writes=1, syncs=1, heartbeats=1, instant=("down", "flush"), only=only(lead=(2,))
+    ),
+    "handover": Replication(
+        terms=1,
+        writes=1,
+        syncs=1,
+        handovers=1,
+        instant=ATOMIC_JOIN_AND_FLUSH,
+        only=only(lead=(3,), hand_over=(1,), sync=(1,)),
+    ),
+    "reconfig": Replication(
+        terms=1,
+        writes=1,
+        reconfig=(1, 2, 4),
+        instant=ATOMIC_JOIN_AND_FLUSH,
+        only=only(reconfig=(1,), write=(1,), lead=(2,)),
+    ),
+    "reconfig-late-follower": Replication(
+        writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH, setup="lead 1; join 2 1; settle"
+    ),
+    "reconfig-pending": Replication(
+        terms=1,
+        writes=1,
+        reconfig=(1, 2, 4),
+        instant=("up", "flush"),
+        setup="crash 2; crash 3; crash 4; reconfig 1; persist-config 1; lead 1",
+        only=only(reconfig=(), lead=(3,), write=(3,), join=(2, 4)),
+    ),
+    "reconfig-without-leader": Replication(terms=1, reconfig=(2, 3, 4), instant=ATOMIC_JOIN_AND_FLUSH),
+    "reconfig-early-commit": Replication(
+        writes=1, reconfig=(1, 2, 4), early_commit=True, instant=("up",), setup="crash 3", only=only(join=())
+    ),
+    "reconfig-transfer": Replication(
+        terms=1,
+        transfers=1,
+        reconfig=(1, 2, 4),
+        instant=ATOMIC_JOIN_AND_FLUSH,
+        only=only(reconfig=(1,), lead=(3,), transfer=(3,)),
+    ),
+    "transfer": Replication(terms=2, writes=1, transfers=1, instant=ATOMIC_JOIN_AND_FLUSH),
+    "lost-disk": Replication(terms=1, writes=1, lost_disks=1, transfers=1, instant=ATOMIC_JOIN),
+    "lost-log": Replication(
+        terms=1, writes=1, lost_disks=1, transfers=1, losses=("log-directory-lost",), instant=ATOMIC_JOIN
+    ),
+    "damaged-log": Replication(terms=1, writes=1, lost_disks=1, losses=("damaged",), instant=ATOMIC_JOIN),
+    "every-loss": Replication(terms=1, writes=1, lost_disks=1, losses=tuple(FAULTS), instant=ATOMIC_JOIN),
+    "lost-disk-rejoin": Replication(writes=1, lost_disks=1, rejoins=1, early_commit=True),
+    "lost-disk-deposed": Replication(
+        terms=1, writes=1, lost_disks=1, rejoins=1, instant=ATOMIC_JOIN_AND_FLUSH, only=only(lead=(2,))
+    ),
+    "five-early-commit": Replication(voters=5, writes=1, early_commit=True, instant=("up",)),
+    "five-deposed-sync": Replication(
+        voters=5, terms=1, writes=1, syncs=1, instant=("up", "down", "flush"), only=only(lead=(5,), sync=(2,))
+    ),
+    "five-interrupted-transfer": Replication(
+        voters=5,
+        terms=1,
+        transfers=1,
+        snapshots=True,
+        instant=("up", "flush"),
+        setup="lead 1; join 2 1; join 3 1; join 4 1; settle; write 1; to 2",
+        only=only(lead=(3,), join=(4, 5), transfer=(5,)),
+    ),
+    "five-lost-disk": Replication(
+        voters=5,
+        terms=1,
+        writes=1,
+        lost_disks=1,
+        transfers=1,
+        instant=ATOMIC_JOIN_AND_FLUSH,
+        only=only(lead=(3, 4), lose_disk=(3,), transfer=(3,)),
+    ),
+    "rollback": Rollbacks(terms=2, writes=2, faults=1, rolls_back=True, kinds=("znode", "session")),
+    "rollback-crash": Rollbacks(terms=2, writes=2, faults=1, crashes=1, rolls_back=True),
+    "rollback-older-peer": Rollbacks(terms=2, writes=2, faults=1, rolls_back=True, versions=("new", "new", "older")),
+    "rollback-zookeeper-peer": Rollbacks(
+        terms=2, writes=2, faults=1, rolls_back=True, versions=("new", "new", "zookeeper")
+    ),
+    "foreign-disk": Rollbacks(terms=2, writes=1, faults=1, crashes=1, foreign=("trioquorum", "zookeeper")),
+    "false-alarm": Rollbacks(terms=2, writes=1, alarms=2),
+    "election": Elections("1.1 1.2 1.1"),
+    "election-two-up": Elections("1.1 1.2 -", timeouts=4),
+    "election-cuts": Elections("1.1 1.3 1.2", ANY_CUTS_OF_THREE, timeouts=2, delays=1),
+    "election-lost-disk": Elections("1.1 2.1 0", ANY_CUTS_OF_THREE, timeouts=2, delays=1, deposed=(1, 2)),
+    "election-pending-voter": Elections("- 1.2 1.1 1.3", timeouts=2, delays=1, pending=((1, 2, 4), (2, 4))),
+    "election-pending-everywhere": Elections(
+        "- 1.2 1.2 1.3", timeouts=2, delays=1, strict=True, pending=((1, 2, 4), (2, 3, 4))
+    ),
+    "election-weights": Elections("1.1 1.2 1.3 1.4", ANY_CUTS_OF_FOUR, delays=0, weights=(1, 2, 1, 0)),
+    "five-election-weights": Elections("1.3 1.2 1.2 1.2 1.1", TWO_HUBS, delays=0, weights=(0, 1, 1, 1, 1)),
+    "five-election-hub": Elections("1.1 1.2 1.2 1.3 1.1", HUBS, timeouts=1, delays=1),
+    "five-election-cuts": Elections("1.1 1.2 1.3 1.4 1.5", ANY_CUTS_OF_FIVE, delays=0),
+}
+
+NIGHTLY_SCENARIOS = {
+    "early-commit-large": Replication(writes=2, rejoins=1, early_commit=True, only=only(join=(2,))),
+    "reconfig-large": Replication(terms=1, writes=1, reconfig=(1, 2, 4), instant=ATOMIC_JOIN_AND_FLUSH),
+    "rollback-large": Rollbacks(
+        terms=2, writes=2, faults=1, rolls_back=True, saves_later=True, kinds=("znode", "session")
+    ),
+    "election-cuts-large": Elections("1.1 1.3 1.2", ANY_CUTS_OF_THREE, timeouts=3, delays=2),
+}
+
+COPY_IN_DISCOVERY = {
+    "copy-safety": CopyingReplication(terms=2, writes=1, instant=ATOMIC_JOIN_AND_FLUSH),
+    "copy-all-upgraded": CopyingElections(
+        "1.1 1.2 1.2 1.3 1.1", (HUB,), timeouts=1, delays=1, upgraded=(1, 2, 3, 4, 5)
+    ),
+    "copy-old-voters": CopyingElections("1.1 1.2 1.2 1.3 1.1", (HUB,), timeouts=1, delays=1, upgraded=(1,)),
+    "copy-old-hub": CopyingElections("1.1 1.2 1.2 1.3 1.1", (HUB,), timeouts=1, delays=1, upgraded=(2, 3, 4, 5)),
+}
+
+ALL = SCENARIOS | NIGHTLY_SCENARIOS | COPY_IN_DISCOVERY

@@ -1,0 +1,109 @@
+"""Exhaustive searches over the production state machines (``ops/docs/verification.md``)."""
+
+import gc
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.protocol.explorer.processes import Processes
+from tests.protocol.explorer.safeguards import SAFEGUARDS
+from tests.protocol.explorer.scenarios import COPY_IN_DISCOVERY, NIGHTLY_SCENARIOS, SCENARIOS
+from tests.protocol.explorer.scripts import Stage, script_of
+from tests.protocol.explorer.search import search
+from tests.protocol.scripts.runner import run_script, scripts
+from tests.zab.kit import config
+from trioquorum.zab.leader import Leader
+
+PAGE = Path(__file__).parents[3] / "ops/docs/verification.md"
+
+pytestmark = pytest.mark.skipif(
+    not hasattr(Leader(1, config(1), epoch=1), "__dict__"), reason="not applicable: compiled machines cannot be copied"
+)
+
+
+@pytest.fixture(autouse=True)
+def no_garbage_collection():
+    """A search keeps all that it allocates, so collecting only costs time."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def documented_states(name):
+    row = re.search(rf"`{name}` \(([\d,]+)\)", PAGE.read_text())
+    return row and int(row[1].replace(",", ""))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.long) for name in SCENARIOS]
+    + [pytest.param(name, marks=pytest.mark.nightly) for name in NIGHTLY_SCENARIOS],
+)
+def test_every_reachable_state_is_safe_and_live(name):
+    result = search((SCENARIOS | NIGHTLY_SCENARIOS)[name].model())
+    assert result.violation is None, f"save this in tests/protocol/scripts/explorer:\n{script_of(name, result.path)}"
+    # A search that collapses to a few states would check nothing.
+    assert result.states >= documented_states(name) / 2, f"update {PAGE.name}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_the_search_finds_a_removed_safeguard(name, monkeypatch, tmp_path):
+    safeguard = SAFEGUARDS[name]
+    safeguard.remove(monkeypatch)
+    result = search(SCENARIOS[safeguard.scenario].model())
+    assert safeguard.violation in (result.violation or "holds")
+    script = tmp_path / "counterexample.txt"
+    script.write_text(script_of(safeguard.scenario, result.path, name))
+    assert f"VIOLATION: {result.violation}" in script.read_text()
+    run_script(script, Stage(monkeypatch), rewrite=False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "violation"),
+    [
+        ("copy-safety", None),
+        ("copy-all-upgraded", None),
+        ("copy-old-voters", "a peer reaches a quorum, but no leader is elected"),
+        ("copy-old-hub", "a peer reaches a quorum, but no leader is elected"),
+    ],
+)
+def test_copying_in_discovery_works_only_if_all_peers_do_it(name, violation):
+    assert search(COPY_IN_DISCOVERY[name].model()).violation == violation
+
+
+@pytest.mark.parametrize("path", scripts("explorer"), ids=lambda path: path.stem)
+def test_script(path, monkeypatch, request):
+    run_script(path, Stage(monkeypatch), rewrite=request.config.getoption("--rewrite"))
+
+
+def test_the_page_lists_every_scenario():
+    assert [name for name in SCENARIOS | NIGHTLY_SCENARIOS if not documented_states(name)] == []
+
+
+class Counter:
+    def __init__(self):
+        self.seen, self.order, self.outputs = set(), [], []
+
+    def add(self, item, ordered):
+        (self.order.append if ordered else self.seen.add)(item)
+        self.outputs.append(item)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_processes_are_merged_only_if_their_states_are_equal(ordered):
+    table = Processes()
+    first = table.add(Counter())
+
+    def after(*items):
+        number = first
+        for item in items:
+            number, outputs = table.call(number, "add", item, ordered)
+            assert outputs == (item,)
+        return number
+
+    assert (after(0, 8) == after(8, 0)) != ordered
+    assert not table[first].seen
+    assert not table[first].order

@@ -1,0 +1,421 @@
+"""Members tell two histories apart: term ids, digests, and copies without proof (quorum-protocol §21.4)."""
+
+from functools import cache
+from itertools import count
+
+import msgspec
+import pytest
+import trio
+
+from tests.kit.budget import NIGHTLY
+from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, files_of, unchecked_ensemble, without
+from tests.protocol.recovery.test_interruptions import Countdown, CountingDisk
+from tests.simulator.kit import events_of
+from tests.storage.kit import create, load
+from trioquorum.config import Settings
+from trioquorum.errors import StorageError, TrioquorumError
+from trioquorum.events import (
+    DataQuarantined,
+    DataRolledBack,
+    DataUntrusted,
+    DigestMismatch,
+    Established,
+    HistoryKept,
+    SyncReceived,
+)
+from trioquorum.simulator.java_peers import emulate_java
+from trioquorum.simulator.rollbacks import PREFIX, HistoryChecker
+from trioquorum.storage import database
+from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.testing.seeded import run
+from trioquorum.tools.backup import restoring
+from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree
+from trioquorum.wire.txn import decode_txn
+from trioquorum.zab.gaps import Gap, decode_gaps, encode_gaps, keep_confirmed_terms, shared_zxid, with_gap
+
+E1, E2, E3, E4 = (epoch << 32 for epoch in (1, 2, 3, 4))
+LENGTHS = {"shorter": 3, "as long": 5, "longer": 7}
+"""The odd member's number of writes, where the other two have five."""
+
+
+async def write(ensemble, label, writes=1):
+    async with ensemble.client(ensemble.leader()) as client:
+        for number in range(writes):
+            await client.create(f"{PREFIX}{label}-{number}.")
+
+
+def labels(peer):
+    return {path.removeprefix(PREFIX).partition("-")[0] for path in peer.database.tree.nodes if PREFIX in path}
+
+
+@cache
+def history(*terms):
+    """Return a member's files after these (label, writes) terms. Terms with other labels have other ids."""
+    before, (label, writes) = history(*terms[:-1]) if terms[1:] else {}, terms[-1]
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            await trio.sleep(sum(label.encode()))
+            for peer in ensemble.peers.values():
+                peer.disk = MemoryDisk(before)
+            await ensemble.start()
+            await ensemble.wait_serving()
+            await write(ensemble, label, writes)
+            await trio.sleep(3)
+            return files_of(ensemble.peers[1])
+
+    return run(0, main)
+
+
+def two_histories(origin, length):
+    """Return the files of the odd member and those of the other two, whose last terms have the same epoch."""
+    odd, others = (history(("old", 2), term) for term in (("odd", LENGTHS[length]), ("own", 5)))
+    if origin == "ZooKeeper":
+        return without(odd, "origin", "complete"), without(others, "origin", "complete")
+    return odd, others
+
+
+def watch(ensemble, disks, java=()):
+    """Give the peers their disks, and check from now on that none serves a wrong tree or discards without a copy."""
+    if java:
+        emulate_java(ensemble, java, 0)
+    checker = HistoryChecker(ensemble, list(java))
+    ensemble.subscribe(checker.on_event)
+    for peer, files in zip(ensemble.peers.values(), disks, strict=True):
+        peer.disk = CountingDisk(files)
+        checker.forget(peer.id)
+    return checker
+
+
+def quarantined(peer):
+    return b"".join(peer.disk.quarantine.files.values()) if peer.disk.quarantine else b""
+
+
+@pytest.mark.parametrize("link", ["native", "ZooKeeper"])
+@pytest.mark.parametrize("snapshots", [False, True], ids=["log", "SNAP"])
+@pytest.mark.parametrize("role", ["follower", "observer"])
+@pytest.mark.parametrize("length", LENGTHS)
+@pytest.mark.parametrize("origin", ["volume snapshots", "ZooKeeper"])
+def test_member_with_another_history_never_serves_it(origin, length, role, snapshots, link):
+    odd, others = two_histories(origin, length)
+
+    async def main():
+        voters = 3 if role == "follower" else 2
+        settings = Settings(force_snapshot_sync=snapshots)
+        async with unchecked_ensemble(voters, observers=3 - voters, settings=settings) as ensemble:
+            disks = [others, others, odd]
+            if role == "observer":
+                disks = [_without_lists(files) for files in disks]
+            checker, member = watch(ensemble, disks, java=(1, 2) if link == "ZooKeeper" else ()), ensemble.peers[3]
+            await ensemble.start(1, 2)
+            await ensemble.wait_serving()
+            await ensemble.start(3)
+            await trio.sleep(10)
+            await write(ensemble, "later")
+            await trio.sleep(10)
+            checker.check_idle(after_write=True)
+            # Over ZooKeeper's protocol, only a log that goes beyond the leader's shows that commits are missing.
+            if origin == "volume snapshots" and (link == "native" or length == "longer"):
+                assert events_of(ensemble, HistoryKept)
+                assert (member.established, labels(member)) == (None, {"old", "odd"})
+            else:
+                assert member.established
+                assert labels(member) == {"old", "own", "later"}
+                assert quarantined(member).count(b"-odd-") >= LENGTHS[length]
+
+    run(0, main)
+
+
+def _without_lists(files):
+    """Let another list of servers use these files."""
+    if "origin" not in files:
+        return files
+    return files | {"origin": msgspec.json.encode(msgspec.json.decode(files["origin"]) | {"lists": []})}
+
+
+@pytest.mark.parametrize("length", LENGTHS)
+@pytest.mark.parametrize("origin", ["volume snapshots", "ZooKeeper"])
+def test_members_that_start_together_serve_one_history(origin, length):
+    odd, others = two_histories(origin, length)
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            checker = watch(ensemble, [others, others, odd])
+            await ensemble.start()
+            await trio.sleep(60)
+            await write(ensemble, "later")
+            await trio.sleep(1)
+            checker.check_idle(after_write=True)
+            checker.check_refusals()
+            assert ensemble.peers[1].established
+            assert ensemble.peers[2].established
+
+    run(0, main)
+
+
+def test_recover_does_not_compare_the_zxids_of_two_terms_with_one_epoch():
+    odd, others = two_histories("volume snapshots", "longer")
+    with directory_with(odd) as a, directory_with(others) as b, pytest.raises(StorageError, match="in epoch 2"):
+        trio.run(restoring.plan_recovery, [a, b])
+
+
+async def interrupt_joining(disks, writes, check):
+    """Cut the power of member 3 at one of its disk writes, and let it rejoin. Return False after the last write."""
+    async with unchecked_ensemble() as ensemble:
+        checker, member = watch(ensemble, disks), ensemble.peers[3]
+        await ensemble.start(1, 2)
+        await ensemble.wait_serving()
+        await ensemble.start(3)
+        member.disk.quarantine = CountingDisk()
+        member.disk.countdown = member.disk.quarantine.countdown = Countdown(writes, lambda: ensemble.power_off(3))
+        await trio.sleep(5)
+        if member.running:
+            member.disk.countdown = None
+            return False
+        await ensemble.wait_down(3)
+        await ensemble.start(3)
+        await ensemble.wait_serving(1, 2, 3)
+        checker.check_idle(after_write=True)
+        check(member)
+        return True
+
+
+def at_each_write(disks, check):
+    assert next(writes for writes in count(1) if not run(0, interrupt_joining, disks, writes, check)) > 4
+
+
+@pytest.mark.long
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("length", LENGTHS)
+def test_repair_interrupted_at_each_write(length):
+    def check(member):
+        assert labels(member) == {"old", "own"}
+        assert all(b"-odd-%d." % number in quarantined(member) for number in range(LENGTHS[length]))
+
+    odd, others = two_histories("ZooKeeper", length)
+    at_each_write([others, others, odd], check)
+
+
+def test_id_of_a_term_without_transactions_causes_no_refusal_after_a_crash():
+    """The member has served in an epoch 2 without writes, and then receives the transactions of another epoch 2."""
+
+    async def serve_without_writes():
+        async with unchecked_ensemble() as ensemble:
+            watch(ensemble, [history(("old", 2))] * 3)
+            await ensemble.start()
+            await ensemble.wait_serving()
+            await trio.sleep(3)
+            return files_of(ensemble.peers[1])
+
+    def check(member):
+        assert labels(member) == {"old", "own"}
+
+    others = history(("old", 2), ("own", 5))
+    at_each_write([others, others, run(0, serve_without_writes)], check)
+
+
+@pytest.mark.parametrize(("voters", "running"), [(3, 3), (3, 2), (5, 3)])
+@pytest.mark.parametrize("leader_crashes", [False, True])
+async def test_false_alarm_costs_one_snapshot_and_no_quorum(autojump_clock, voters, running, leader_crashes):
+    """The leader's digest is wrong for good, so all followers see a mismatch at once, and again after the repair."""
+    async with unchecked_ensemble(voters) as ensemble:
+        await ensemble.start()
+        await ensemble.wait_serving()
+        await write(ensemble, "before")
+        if running < voters:
+            await ensemble.stop(*range(running + 1, voters + 1))
+        await trio.sleep(5)
+        leader = await ensemble.wait_serving()
+        ensemble.trace.clear()
+        ensemble.peers[leader].database.tree.nodes._sum ^= 1
+        acknowledged = []
+        for number in range(10):
+            try:
+                await write(ensemble, f"n{number}")
+                acknowledged.append(f"n{number}")
+            except TrioquorumError:
+                assert number < running, "the ensemble does not recover"
+            if leader_crashes and not number:
+                await ensemble.crash(leader)
+                if running < voters:
+                    await ensemble.start(voters)
+            await trio.sleep(5)
+            await ensemble.wait_serving()
+        assert events_of(ensemble, DigestMismatch)
+        snapshots = [it.peer for it in events_of(ensemble, SyncReceived) if it.event.mode == "SNAP"]
+        assert snapshots
+        assert len(snapshots) == len(set(snapshots))
+        assert not events_of(ensemble, DataUntrusted)
+        assert all(labels(ensemble.peers[peer]) >= {"before", *acknowledged} for peer in ensemble.running())
+
+
+@pytest.mark.parametrize(("path", "repairs"), [("/ascii", True), ("/größe", False)])
+async def test_serving_follower_repairs_a_mismatch_unless_a_charset_can_explain_it(autojump_clock, path, repairs):
+    async with unchecked_ensemble() as ensemble:
+        await ensemble.start()
+        leader = await ensemble.wait_serving()
+        follower = ensemble.peers[leader % 3 + 1]
+        async with ensemble.client(leader) as client:
+            await client.create(path)
+            await trio.sleep(1)
+            follower.database.tree.set_acl(path, None, 7)
+            await client.create("/next")
+        await trio.sleep(5)
+        assert await ensemble.wait_serving() == leader
+        assert len(events_of(ensemble, DigestMismatch)) == 1
+        assert (follower.database.tree.digest == ensemble.peers[leader].database.tree.digest) == repairs
+        assert (path.encode() in quarantined(follower)) == repairs
+
+
+class RecordingDisk(MemoryDisk):
+    def __init__(self, written):
+        super().__init__()
+        self.written = written
+
+    async def write_atomic(self, name, data):
+        self.written.append(name)
+        await super().write_atomic(name, data)
+
+
+@pytest.mark.parametrize("writes", [0, 1])
+async def test_failover_writes_only_the_epoch_files_and_copies_nothing(autojump_clock, monkeypatch, writes):
+    """This also holds once the oldest terms, even that of the last transaction, have lost their ids."""
+    monkeypatch.setattr("trioquorum.zab.gaps.GAPS_MAX", 4)
+    written = {peer: [] for peer in (1, 2, 3)}
+    async with unchecked_ensemble(disk=lambda peer: RecordingDisk(written[peer])) as ensemble:
+        await ensemble.start()
+        await ensemble.wait_serving()
+        await write(ensemble, "first")
+        before_serving = set()
+        ensemble.subscribe(lambda peer, event: isinstance(event, Established) and before_serving.update(written[peer]))
+        for number in range(7):
+            if writes:
+                await write(ensemble, f"n{number}")
+            await trio.sleep(3)
+            for names in written.values():
+                names.clear()
+            await ensemble.crash(leader := ensemble.leader())
+            await ensemble.wait_serving()
+            await ensemble.start(leader)
+            await ensemble.wait_serving()
+        assert before_serving == {"acceptedEpoch", "currentEpoch"}
+        assert not any(map(quarantined, ensemble.peers.values()))
+
+
+async def test_snapshot_with_proven_ancestry_copies_nothing(autojump_clock):
+    async with unchecked_ensemble(settings=Settings(force_snapshot_sync=True)) as ensemble:
+        await ensemble.start()
+        for number in range(4):
+            leader = await ensemble.wait_serving()
+            await write(ensemble, f"n{number}")
+            await trio.sleep(1)
+            await ensemble.crash(leader)
+            await ensemble.wait_serving()
+            await ensemble.start(leader)
+        await ensemble.wait_serving()
+        assert not any(map(quarantined, ensemble.peers.values()))
+
+
+def test_restore_by_copying_is_reported_if_one_member_already_had_the_restored_state():
+    current, behind = (disk_states()[state].files for state in ("current", "behind"))
+    copied = without(current, "log.", "snapshot.") | without(behind, "origin", "complete", "accepted", "current")
+
+    async def main():
+        async with unchecked_ensemble() as ensemble:
+            for peer, files in zip(ensemble.peers.values(), (copied, copied, behind), strict=True):
+                peer.disk = MemoryDisk(files)
+                peer.disk.copied_in = files is copied
+            await ensemble.start()
+            leader = ensemble.peers[await ensemble.wait_serving()]
+            assert WRITES[-1] not in leader.database.tree.nodes
+            reports = {it.peer: it.event.zxid for it in events_of(ensemble, DataRolledBack)}
+            assert reports == dict.fromkeys((1, 2), leader.database.origin.gaps[-1].after)
+
+    run(0, main)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_large_foreign_tree_is_replaced_and_kept_despite_a_crash(monkeypatch):
+    """A large tree is freed before the leader's is built. The second, routine copy must not evict the first."""
+    znodes = 1_000_000 if NIGHTLY else 2_000
+    if not NIGHTLY:
+        monkeypatch.setattr(database, "LARGE_TREE_BYTES", 0)
+        monkeypatch.setattr("trioquorum.storage.quarantine.BYTES_MAX", 1000)
+
+    def directory(label):
+        tree = DataTree()
+        for number in range(1, znodes + 1):
+            apply_txn(tree, decode_txn(create(E1 + number, f"/{label}{number}", bytes(100), number)))
+        return {f"snapshot.{E1 + znodes:x}": b"".join(snapshot_chunks(tree, E1 + znodes, 1 << 20))}
+
+    own, foreign = directory("own"), directory("foreign")
+
+    async def main():
+        async with unchecked_ensemble(1, observers=1) as ensemble:
+            leader, member = ensemble.peers.values()
+            leader.disk, member.disk = MemoryDisk(own), MemoryDisk(foreign)
+            await ensemble.start()
+            await ensemble.wait_until(lambda: events_of(ensemble, DataQuarantined))
+            await ensemble.wait_until(lambda: member.database.completeness.fuzzy or member.established)
+            assert not member.established
+            await ensemble.crash(2)
+            await ensemble.start(2)
+            await ensemble.wait_serving()
+            assert member.database.tree.digest == leader.database.tree.digest
+            assert len(member.database.tree.nodes) > znodes
+            assert next(iter(foreign.values())) in member.disk.quarantine.files.values()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+# The rules, and the formats of earlier versions
+
+OWN = (Gap(0, E1, term=11), Gap(E1 + 5, E2, term=22))
+
+
+@pytest.mark.parametrize(
+    ("zxid", "other", "other_zxid", "shared"),
+    [
+        pytest.param(E2 + 3, OWN, E2 + 9, E2 + 3, id="behind in the current term"),
+        pytest.param(E2 + 3, (*OWN, Gap(E2 + 9, E3, term=33)), E3, E2 + 3, id="behind by a term"),
+        pytest.param(E2 + 3, (*OWN, Gap(E2 + 1, E3, term=33)), E3, E2 + 1, id="uncommitted tail"),
+        pytest.param(E2, (*OWN, Gap(E1 + 5, E3, term=33)), E3, E2, id="term without transactions"),
+        pytest.param(E2 + 3, (*OWN, Gap(E3 + 1, E4, term=44)), E4, None, id="ZooKeeper led the next term"),
+        pytest.param(E2 + 3, OWN, E3 + 1, None, id="the next term is not recorded"),
+        pytest.param(E2 + 3, (Gap(E2 + 9, E3, term=33),), E3, None, id="the term is forgotten"),
+        pytest.param(E2 + 3, (OWN[0], Gap(E1 + 5, E2, term=99)), E2 + 9, None, id="another term"),
+        pytest.param(E3 + 3, OWN, E3 + 9, None, id="neither has an id"),
+    ],
+)
+def test_shared_zxid(zxid, other, other_zxid, shared):
+    assert shared_zxid(OWN, zxid, other, other_zxid) == shared
+
+
+@pytest.mark.parametrize(
+    ("other", "terms"),
+    [(OWN, [11, 22]), (OWN[1:], [11, 22]), (OWN[:1], [11, 0]), ((OWN[0], Gap(5, E2, term=9)), [11, 0]), ((), [0, 0])],
+)
+def test_only_a_leader_that_knows_the_newest_term_confirms_the_older_ones(other, terms):
+    assert [gap.term for gap in keep_confirmed_terms(OWN, other)] == terms
+
+
+def test_restart_in_an_epoch_without_transactions_adds_no_gap():
+    assert with_gap(OWN, Gap(E1 + 5, E2, term=23)) == (OWN[0], Gap(E1 + 5, E2, term=23))
+
+
+@pytest.mark.parametrize("branch", [b"", (7).to_bytes(8)], ids=["without a branch id", "with one"])
+def test_leader_info_of_an_earlier_version_has_no_term_ids(branch):
+    ranges = b"\2" + b"".join(gap.after.to_bytes(8) + gap.before.to_bytes(8) + b"\0" for gap in OWN)
+    assert encode_gaps(OWN) == ranges + bytes(8) + (11).to_bytes(8) + (22).to_bytes(8)
+    assert decode_gaps(encode_gaps(OWN)) == OWN
+    assert decode_gaps(ranges + branch) == (Gap(0, E1), Gap(E1 + 5, E2))
+
+
+def test_origin_of_an_earlier_version_has_no_term_ids():
+    files = history(("old", 2))
+    earlier = msgspec.json.decode(files["origin"]) | {"gaps": [[0, E1, False]], "branch": 7}
+    db = trio.run(load, MemoryDisk(files | {"origin": msgspec.json.encode(earlier)}))
+    assert (db.origin.gaps, db.completeness.loss) == ((Gap(0, E1),), None)

@@ -1,0 +1,49 @@
+"""Readiness probes during a rolling restart of three real peers."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from tests.kit.processes import Ensemble, free_ports
+from trioquorum import cli
+
+MANIFEST = Path(__file__).parents[3] / "ops/container/kubernetes.yaml"
+
+SERVING_S = 60
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(240)]
+
+
+@pytest.mark.long
+def test_readiness_probe_allows_rolling_update(tmp_path):
+    """Checks the manifest's own probe, and `trioquorum status` with only a few four-letter commands allowed."""
+    program, *arguments = json.loads(re.search(r"exec: \{command: (\[.*?\])\}", MANIFEST.read_text())[1])
+    assert program == "python"
+    admin = dict(zip((1, 2, 3), free_ports(3), strict=True))
+
+    def start(i):
+        ensemble.start(i, options=["--admin", f"http://127.0.0.1:{admin[i]}"])
+
+    def ready(i):
+        """Return whether server ``i`` is ready, and assert that the probe and ``status`` agree."""
+        probe = [it.replace(":8080", f":{admin[i]}") for it in arguments]
+        code = subprocess.run([sys.executable, *probe], check=False, stderr=subprocess.DEVNULL).returncode
+        assert CliRunner().invoke(cli.app, ["status", "--hosts", ensemble.host(i)]).exit_code == code
+        return not code
+
+    with Ensemble(tmp_path, extra='four_letter_words = ["srvr", "mntr", "ruok"]') as ensemble:
+        for i in ensemble.ids:
+            start(i)
+        ensemble.wait_serving(SERVING_S)
+        for updated in (ensemble.followers()[0], ensemble.leader()):
+            ensemble.stop(updated)
+            assert not ready(updated)
+            ensemble.wait_serving(SERVING_S)
+            assert [i for i in ensemble.ids if ready(i)] == sorted({1, 2, 3} - {updated})
+            start(updated)
+            ensemble.wait_serving(SERVING_S)
+        assert all(map(ready, ensemble.ids))

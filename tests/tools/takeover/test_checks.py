@@ -1,0 +1,219 @@
+"""The checks that block a server's replacement, and the order in which servers are replaced."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from tests.kit.certificates import peer_sasl, peer_tls
+from trioquorum.tools.backup.archive import Counts
+from trioquorum.tools.takeover.checks import (
+    File,
+    Member,
+    Server,
+    in_the_way,
+    list_members,
+    parse_four_letter_responses,
+    read_file,
+    remarks,
+    replacement_order,
+)
+from trioquorum.transport import Address
+from trioquorum.zab.quorum import Member as Voter, QuorumConfig
+
+ENSEMBLE = QuorumConfig([Voter(id=i, quorum=f"tcp://h{i}:1", election=f"tcp://h{i}:2") for i in (1, 2, 3)], 0)
+EMPTY = Counts(znodes=5, sessions=0, ephemerals=0, containers=0, ttls=0, acls=1, data_bytes=0)
+
+
+def server(sid: int, role: str = "follower", **more: Any) -> Server:
+    member = Member(id=sid, host=f"h{sid}", client=Address("tcp", f"h{sid}", 2181))
+    found = Server(
+        member=member, kind="ZooKeeper", version=(3, 8, 6), role=role, zxid=0x100000005, caught_up=0x100000005
+    )
+    for name, value in more.items():
+        setattr(found, name, value)
+    return found
+
+
+def three(**of_two: Any) -> list[Server]:
+    return [server(1), server(2, **of_two), server(3, "leader", synced=2)]
+
+
+def file(folder: Path, *lines: str) -> Path:
+    (folder / "data").mkdir(exist_ok=True)
+    path = folder / f"zoo{len(list(folder.glob('zoo*')))}.cfg"
+    servers = [f"server.{i}=h{i}:2888:3888;2181" for i in (1, 2, 3)]
+    path.write_text("\n".join(["dataDir=/nowhere/at/all", "initLimit=10", "syncLimit=5", *servers, *lines]))
+    return path
+
+
+def local(folder: Path, *lines: str) -> Path:
+    """Return the configuration file of server 1, with its data directory in ``folder``."""
+    path = file(folder, *lines)
+    (folder / "data/myid").write_text("1")
+    path.write_text(path.read_text().replace("/nowhere/at/all", str(folder / "data")))
+    return path
+
+
+def test_healthy_ensemble_has_no_blockers() -> None:
+    assert in_the_way(three(), ENSEMBLE, [], "trioquorum") == []
+
+
+@pytest.mark.parametrize(
+    ("of_two", "reason"),
+    [
+        ({"silent": "does not answer", "kind": None, "role": ""}, "server 2 does not answer"),
+        ({"role": "leader"}, "server 2 and server 3 lead"),
+        ({"caught_up": 0x100000004}, "server 2 is behind: it is at 0x100000004, the leader was at 0x100000005 before"),
+        ({"refused": "CONNECTIONLOSS"}, "server 2 cannot sync a client with its leader: CONNECTIONLOSS"),
+        ({"version": (3, 3, 6)}, "server 2 runs ZooKeeper 3.3.6; upgrade it to 3.8 first"),
+    ],
+)
+def test_unhealthy_server_blocks_takeover(of_two: dict[str, Any], reason: str) -> None:
+    assert in_the_way(three(**of_two), ENSEMBLE, [], "trioquorum") == [reason]
+
+
+def test_unsynced_follower_blocks_takeover() -> None:
+    servers = [server(1), server(2), server(3, "leader", synced=1)]
+    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == ["server 3 leads, and has 1 followers in sync, not 2"]
+
+
+def test_member_lists_must_match_ignoring_order() -> None:
+    servers = [server(1, config="a\nb"), server(2, config="b\na"), server(3, "leader", config="a\nb")]
+    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == []
+    servers[1].config = "a"
+    (reason,) = in_the_way(servers, ENSEMBLE, [], "trioquorum")
+    assert reason == "server 1 and server 3; server 2 have different lists of members"
+
+
+def test_two_voter_ensemble_blocks_takeover() -> None:
+    two = QuorumConfig([member for member in ENSEMBLE.members.values() if member.id != 2], 0)
+    reasons = in_the_way([server(1), server(3, "leader")], two, [], "trioquorum")
+    assert [reason.partition(" there")[0] for reason in reasons] == ["without server 1", "without server 3"]
+
+
+async def test_containers_block_takeover_with_zookeeper_3_4(tmp_path: Path) -> None:
+    found = await read_file(file(tmp_path))
+    found.holds = EMPTY
+    assert in_the_way(three(version=(3, 4, 14)), ENSEMBLE, [found], "trioquorum") == []
+    found.holds = structs.replace(EMPTY, containers=2, ttls=1)
+    (reason,) = in_the_way(three(version=(3, 4, 14)), ENSEMBLE, [found], "trioquorum")
+    assert "server 2 runs ZooKeeper 3.4.14, which cannot load container or TTL znodes" in reason
+    assert "has 3; delete them" in reason
+    assert in_the_way(three(), ENSEMBLE, [found], "trioquorum") == []
+
+
+async def both(folder: Path, one: Sequence[str], other: Sequence[str]) -> list[str]:
+    files: list[File] = [await read_file(file(folder, *lines)) for lines in (one, other)]
+    return in_the_way(three(), ENSEMBLE, files, "trioquorum")
+
+
+async def test_quorum_tls_settings_must_be_compatible(tmp_path: Path) -> None:
+    stores = peer_tls(tmp_path, "h1")
+    tls, either = [*stores, "sslQuorum=true"], [*stores, "portUnification=true"]
+    for one, other in ((tls, tls), ([], []), ([], either), (either, [*tls, "portUnification=true"])):
+        assert await both(tmp_path, one, other) == []
+    reasons = await both(tmp_path, [], tls)
+    assert "without TLS" in reasons[0]
+    assert "with TLS (sslQuorum)" in reasons[1]
+
+
+async def test_quorum_sasl_settings_must_be_compatible(tmp_path: Path) -> None:
+    users = [f"{key}={value}" for key, value in peer_sasl(tmp_path).items()]
+    proves = [*users, "fips-mode=false", "quorum.auth.enableSasl=true", "quorum.auth.learnerRequireSasl=true"]
+    required = [*proves, "quorum.auth.serverRequireSasl=true"]
+    assert await both(tmp_path, proves, required) == []
+    (reason,) = await both(tmp_path, [], required)
+    assert "requires SASL from peers" in reason
+
+
+async def test_digest_md5_blocks_takeover_from_zookeeper_3_9_4(tmp_path: Path) -> None:
+    users = [f"{key}={value}" for key, value in peer_sasl(tmp_path).items()]
+    found = await read_file(file(tmp_path, *users, "quorum.auth.enableSasl=true"))
+    (reason,) = in_the_way(three(version=(3, 9, 4)), ENSEMBLE, [found], "trioquorum")
+    assert "set fips-mode=false" in reason
+    assert in_the_way(three(version=(3, 9, 3)), ENSEMBLE, [found], "trioquorum") == []
+    assert in_the_way(three(version=(3, 9, 4)), ENSEMBLE, [found], "ZooKeeper") == []
+
+
+async def test_pending_reconfig_blocks_takeover(tmp_path: Path) -> None:
+    path = file(tmp_path)
+    path.with_name(f"{path.name}.dynamic.next").write_text("")
+    assert in_the_way(three(), ENSEMBLE, [await read_file(path)], "trioquorum") == [
+        f"{path}: a reconfiguration is not finished"
+    ]
+
+
+async def test_members_without_client_port_use_configured_port(tmp_path: Path) -> None:
+    path = file(tmp_path)
+    path.write_text(path.read_text().replace(";2181", "") + "\nclientPort=2182\n")
+    members = list_members([await read_file(path)])
+    assert [str(each.client) for each in members] == ["tcp://h1:2182", "tcp://h2:2182", "tcp://h3:2182"]
+
+
+async def test_tls_only_members_are_queried_over_tls(tmp_path: Path) -> None:
+    path = local(tmp_path)
+    text = path.read_text().replace(";2181", "")
+    path.write_text(f"{text}\nsecureClientPort=2281\nssl.clientAuth=none\nssl.keyStore.location={tmp_path}/none\n")
+    found = await read_file(path)
+    assert [str(each.client) for each in list_members([found])] == ["tls://h1:2281", "tls://h2:2281", "tls://h3:2281"]
+    # Its key is missing, which would show only when the old server is stopped.
+    [reason] = in_the_way(three(), ENSEMBLE, [found], "trioquorum")
+    assert f"{tmp_path}/none: cannot be read" in reason
+
+
+async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> None:
+    path = local(tmp_path)
+    text = path.read_text().replace("server.1=h1", "server.1=127.0.0.1")
+    path.write_text("\n".join([text, "sslQuorum=true", *peer_tls(tmp_path, "10.9.8.7")]))
+    reasons = in_the_way(three(), ENSEMBLE, [await read_file(path)], "trioquorum")
+    assert "is for 10.9.8.7 and not for 127.0.0.1, so other peers refuse it" in "".join(reasons)
+    path.write_text(path.read_text() + "\nssl.quorum.hostnameVerification=false\n")
+    assert "refuse" not in "".join(in_the_way(three(), ENSEMBLE, [await read_file(path)], "trioquorum"))
+
+
+@pytest.mark.parametrize(
+    ("version", "line", "told"),
+    [
+        ((3, 9, 3), "", True),
+        ((3, 9, 3), "fips-mode=false", False),
+        ((3, 9, 3), "ssl.quorum.hostnameVerification=false", False),
+        ((3, 8, 6), "", False),
+    ],
+)
+async def test_certificate_accepted_only_by_zookeeper_3_9_warns(
+    tmp_path: Path, version: tuple[int, int, int], line: str, told: bool
+) -> None:
+    path = file(tmp_path, "sslQuorum=true", line, *peer_tls(tmp_path, "10.9.8.7"))
+    lines = remarks(three(version=version), [await read_file(path)])
+    assert any("ssl.quorum.hostnameVerification=false first" in each for each in lines) == told
+
+
+def test_version_warnings_are_deduplicated() -> None:
+    lines = remarks([server(1, version=(3, 8, 0)), server(2, version=(3, 8, 0)), server(3, version=(3, 10, 0))], [])
+    assert [line.split(" ")[1] for line in lines] == ["3.8.0", "3.10.0"]
+
+
+def test_observers_are_replaced_first_and_leader_last() -> None:
+    servers = [server(1, "leader"), server(2), server(3), server(4, "observer"), server(5, kind="trioquorum")]
+    servers[3].member = structs.replace(servers[3].member, votes=False)
+    assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [4, 2, 3, 1]
+    assert [each.member.id for each in replacement_order(servers, "ZooKeeper")] == [5]
+
+
+def test_four_letter_responses_identify_implementation() -> None:
+    words = "Zookeeper version: {}, built on 2026-01-01\nZxid: 0x10\nMode: follower\n"
+    found = server(1)
+    parse_four_letter_responses(found, words.format("3.9.0-trioquorum-0.1"), "zk_synced_followers\t2.0\n")
+    assert (found.kind, found.runs, found.zxid, found.synced) == ("trioquorum", "trioquorum", 16, 2)
+    parse_four_letter_responses(
+        found, words.format("3.8.0-6401e4ad"), "mntr is not executed because it is not in the whitelist.\n"
+    )
+    assert (found.kind, found.runs, found.synced) == ("ZooKeeper", "ZooKeeper 3.8.0", None)
+
+
+def test_down_server_is_replaced_first() -> None:
+    servers = [server(1), server(2, kind=None, role="", silent="does not answer"), server(3, "leader")]
+    assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [2, 1, 3]

@@ -1,0 +1,1 @@
+"""TLS for client and peer connections: contexts, key stores, handshakes and sessions."""

@@ -1,0 +1,356 @@
+"""TLS contexts (ZooKeeper's ``X509Util``) and host name verification (``ZKTrustManager``); see config §4.
+
+Contexts are built from PEM files or Java key stores, and ``Certificates`` rebuilds them when the files change. They are
+used for client ports, and by ``peer/tls.py`` between peers.
+"""
+
+import math
+import re
+import ssl
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
+from typing import Final, TypeVar
+
+import trio
+
+from trioquorum.config.security import TlsSettings
+from trioquorum.errors import ConfigError, PeerProtocolError
+from trioquorum.events import CertificatesKept, CertificatesReloaded, CertificateUsed, Events
+from trioquorum.host_names import resolve_host, reverse_lookup
+from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.server.tls import key_stores
+from trioquorum.server.tls.cipher_suites import apply_cipher_suites
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Certificate, read_certificate
+
+_CLIENT_AUTH: Final = {"none": ssl.CERT_NONE, "want": ssl.CERT_OPTIONAL, "need": ssl.CERT_REQUIRED}
+_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_NOT_A_HOST_NAME: Final = re.compile(r"[*:\s\0]|(^|\.)(\d+|0x[0-9a-f]*)$")
+"""Matches wildcards, and every spelling of an address that the resolver accepts without DNS, such as ``127.1``."""
+
+RELOAD_RETRY_MS: Final = 1000
+"""Minimum interval between attempts to load unchanged files; each attempt delays the event loop."""
+
+_T = TypeVar("_T")
+_Signature = tuple[tuple[int, ...], ...]
+
+
+def server_context(settings: TlsSettings) -> ssl.SSLContext:
+    """Build the TLS context for a listening port.
+
+    Raises:
+        ConfigError: a file is missing or invalid, or no cipher suite is usable.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.num_tickets = 1  # One is enough for resumption. OpenSSL's second one costs a tenth of a handshake.
+    apply_cipher_suites(context, settings)
+    _load_key(context, settings, SERVER_AUTH_OID)
+    context.verify_mode = _CLIENT_AUTH[settings.client_auth]
+    if context.verify_mode is not ssl.CERT_NONE:
+        _load_trust(context, settings)
+    return context
+
+
+def client_context(settings: TlsSettings) -> ssl.SSLContext:
+    """Build the TLS context for outbound peer connections. The caller verifies the host name.
+
+    Raises:
+        ConfigError: a file is missing or invalid, or no cipher suite is usable.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    apply_cipher_suites(context, settings)
+    _load_key(context, settings, CLIENT_AUTH_OID)
+    _load_trust(context, settings)
+    return context
+
+
+def _load_key(context: ssl.SSLContext, settings: TlsSettings, purpose: str) -> None:
+    store = _key_store(settings.key_file, settings.key_password, settings.key_password_file)
+    try:
+        if store is not None:
+            for entry in _select_keys(store, settings, purpose):
+                key_stores.load_key(context, settings.key_file, entry)
+        else:
+            # Always pass a password; otherwise OpenSSL prompts on the terminal.
+            load = partial(context.load_cert_chain, settings.key_file, None)
+            _unlock(load, settings.key_password, settings.key_password_file)
+    except ssl.SSLError as error:
+        raise ConfigError(
+            f"{settings.key_file}: cannot be used: {error.reason or error}; it must contain a private key, then its "
+            f"certificate chain, and the password must be correct"
+        ) from None
+
+
+def _select_keys(store: key_stores.KeyStore, settings: TlsSettings, purpose: str) -> list[key_stores.KeyEntry]:
+    # ``ssl`` does not expose the CAs that a server asks for. Peers trust the same CAs, so our own stand in for them.
+    has_choice = purpose == CLIENT_AUTH_OID and len(store.keys) > 1
+    issuers = {each.subject for each in trusted_certificates(settings)} if has_choice else ()
+    return key_stores.select_keys(settings.key_file, store, purpose, wall_clock_ms() / 1000, issuers)
+
+
+def _load_trust(context: ssl.SSLContext, settings: TlsSettings) -> None:
+    store = _key_store(settings.trust_file, settings.trust_password, settings.trust_password_file)
+    if store is not None and not store.trusted:
+        raise ConfigError(
+            f"{settings.trust_file}: contains no trusted certificate entry, so ZooKeeper would trust no certificate "
+            "either; add the CA with keytool -importcert, or use a PEM file"
+        )
+    if store is not None and settings.crl:
+        raise ConfigError(
+            f"{settings.trust_file}: a key store cannot hold the revocation lists that tls.crl requires; use a PEM "
+            "file with the CAs (keytool -exportcert -rfc) and the CRL of each"
+        )
+    try:
+        if store is not None:
+            context.load_verify_locations(cadata=key_stores.to_pem(store.trusted))
+        else:
+            context.load_verify_locations(settings.trust_file)
+    except ssl.SSLError as error:
+        raise ConfigError(f"{settings.trust_file}: cannot be used: {error.reason or error}") from None
+    if not context.cert_store_stats()["x509"]:
+        raise ConfigError(f"{settings.trust_file}: contains no PEM certificate, only revocation lists; add the CAs")
+    if settings.crl:
+        if not context.cert_store_stats()["crl"]:
+            raise ConfigError(
+                f"{settings.trust_file}: contains no revocation list, which tls.crl requires; append the CRL of every "
+                f"CA to the file, in PEM format"
+            )
+        # OpenSSL requires a CRL for every CA in the chain, up to the root.
+        context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
+    else:
+        # As in Java, every certificate in the file is a trust anchor: intermediate CAs, and leaf certificates, several
+        # of which may share a subject.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+def _key_store(path: str, password: str, password_file: str) -> key_stores.KeyStore | None:
+    """Read a Java key store. Return ``None`` if the file is PEM."""
+    data = _read(path)
+    if b"-----BEGIN " in data:
+        return None
+    if not key_stores.is_key_store(data):
+        raise ConfigError(f"{path}: is neither PEM nor a PKCS12 or JKS key store")
+    return _unlock(partial(key_stores.read, path, data), password, password_file)
+
+
+def _unlock(load: Callable[[str], _T], password: str, file: str) -> _T:
+    """Call ``load`` with the password in ``file``, or else with ``password``.
+
+    ZooKeeper removes only the file's final newline. If that fails, all surrounding white space is removed.
+    """
+    if not file:
+        return load(password)
+    text = _read(file).decode("utf-8", "replace").removesuffix("\n")
+    if text != text.strip():
+        with suppress(ConfigError, ssl.SSLError):
+            return load(text)
+    return load(text.strip())
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
+
+
+def own_certificate(settings: TlsSettings, purpose: str = SERVER_AUTH_OID) -> Certificate:
+    """Return the certificate that this server presents with ``settings`` for the extended key usage ``purpose``.
+
+    Raises:
+        ConfigError: the key file is missing or invalid.
+    """
+    store = _key_store(settings.key_file, settings.key_password, settings.key_password_file)
+    try:
+        if store is not None:
+            return read_certificate(_select_keys(store, settings, purpose)[0].chain[0])
+        found = _CERTIFICATE.search(_read(settings.key_file).decode("utf-8", "replace"))
+        return read_certificate(ssl.PEM_cert_to_DER_cert(found[0] if found else ""))
+    except (ValueError, PeerProtocolError):
+        raise ConfigError(f"{settings.key_file}: contains no readable certificate") from None
+
+
+def trusted_certificates(settings: TlsSettings) -> list[Certificate]:
+    """Return the distinct certificates in the trust file of ``settings`` that can be parsed.
+
+    Raises:
+        ConfigError: the trust file is missing or invalid.
+    """
+    store = _key_store(settings.trust_file, settings.trust_password, settings.trust_password_file)
+    text = key_stores.to_pem(store.trusted) if store else _read(settings.trust_file).decode("utf-8", "replace")
+    found = []
+    for pem in _CERTIFICATE.findall(text):
+        with suppress(ValueError, PeerProtocolError):
+            found.append(read_certificate(ssl.PEM_cert_to_DER_cert(pem)))
+    return list(dict.fromkeys(found))
+
+
+# -- Certificates that change ------------------------------------------------------------------------------------------
+
+
+class Certificates:
+    """A TLS context that is reloaded when one of its files changes.
+
+    If the new files cannot be loaded, the previous context stays in use and the reload is retried, since the cause may
+    lie outside the files. The context is also rebuilt when another entry of the key store becomes the valid one.
+
+    Raises:
+        ConfigError: the initial files are invalid.
+    """
+
+    def __init__(
+        self,
+        settings: TlsSettings,
+        events: Events,
+        make: Callable[[TlsSettings], ssl.SSLContext] = server_context,
+        *,
+        shown_to: str = "clients",
+    ) -> None:
+        """``shown_to`` names the audience of the certificate in the log; if empty, the certificate is not logged."""
+        self.settings = settings
+        self._presented_to = shown_to
+        self._events = events
+        files = settings.key_file, settings.key_password_file, settings.trust_file, settings.trust_password_file
+        self._files = [name for name in files if name]
+        self._make_context = make
+        self._failure: tuple[_Signature, str] | None = None
+        """The files and the error of the last reload, if it failed."""
+        self._failed_at_ms = 0
+        self._load(_signature(self._files))
+        self._report_certificate()
+
+    def _load(self, signature: _Signature) -> None:
+        """Build the context, and only then record ``signature`` as loaded."""
+        settings, now = self.settings, wall_clock_ms() / 1000
+        context = self._make_context(settings)
+        store = _key_store(settings.key_file, settings.key_password, settings.key_password_file)
+        changes = key_stores.selection_changes(store) if store else []
+        self._reselect_at = min((moment for moment in changes if moment > now), default=math.inf)
+        self._context, self._signature, self._failure = context, signature, None
+
+    def _report_certificate(self) -> None:
+        if self._presented_to:
+            with suppress(ConfigError):  # OpenSSL accepted the certificate, so it is used even if we cannot parse it.
+                is_client = self._context.protocol is ssl.PROTOCOL_TLS_CLIENT
+                own = own_certificate(self.settings, CLIENT_AUTH_OID if is_client else SERVER_AUTH_OID)
+                ends = datetime.fromtimestamp(own.ends, UTC).isoformat()
+                self._events.emit(CertificateUsed(shown_to=self._presented_to, subject=own.subject, ends=ends))
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for the next handshake, reloading it first if its files have changed."""
+        signature, now_ms = _signature(self._files) if self.settings.reload else self._signature, wall_clock_ms()
+        if signature == self._signature and now_ms < self._reselect_at * 1000:
+            return self._context
+        if self._failure and self._failure[0] == signature and 0 <= now_ms - self._failed_at_ms < RELOAD_RETRY_MS:
+            return self._context
+        try:
+            self._load(signature)
+        except (ConfigError, OSError) as error:
+            if self._failure != (signature, str(error)):
+                self._events.emit(CertificatesKept(reason=str(error)))
+            self._failure, self._failed_at_ms = (signature, str(error)), now_ms
+        else:
+            self._events.emit(CertificatesReloaded())
+            self._report_certificate()
+        return self._context
+
+
+def _signature(files: Iterable[str]) -> _Signature:
+    """Return the mtime, ctime, size and inode of each file, to detect changes. A missing file yields nothing."""
+    found: list[tuple[int, ...]] = []
+    for name in files:
+        try:
+            stat = Path(name).stat()
+        except OSError:
+            found.append(())
+        else:
+            found.append((stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size, stat.st_ino))
+    return tuple(found)
+
+
+# Host name verification.
+#
+# The connecting end knows the host name. The accepting end knows only an IP address, so it resolves the names in the
+# certificate; for a wildcard such as ``*.example.org`` it uses a forward-confirmed reverse lookup. ZooKeeper 3.8 does
+# the reverse lookup for every certificate.
+
+LOOKUPS_MAX: Final = 50
+"""Maximum number of host names resolved for one certificate."""
+
+_Ip = IPv4Address | IPv6Address
+
+
+async def verify_host_name(certificate: Certificate, host: str, *, resolve_names: bool = True) -> bool:
+    """Return whether ``certificate`` is valid for ``host``, a host name or an IP address.
+
+    Without ``resolve_names``, the host names in the certificate are not compared with addresses.
+    """
+    names = [name.lower().rstrip(".") for name in certificate.names if name]
+    if _matches(names, host):
+        await trio.lowlevel.checkpoint()
+        return True
+    ips = await _ips(host)
+    listed = [_ip(name) for name in names]
+    if not ips.isdisjoint(filter(None, listed)):
+        return True
+    if not resolve_names:
+        return False
+    hosts = [name for name in names if not _NOT_A_HOST_NAME.search(name)]
+    for name in hosts[:LOOKUPS_MAX]:
+        if not ips.isdisjoint(await _ips(name)):
+            return True
+    if _ip(host) is None or all("*" not in name for name in names):
+        return False
+    back = await _reverse_dns_name(host)
+    return _matches(names, back) and not ips.isdisjoint(await _ips(back))
+
+
+async def verify_client_address(certificate: Certificate, ip: str, *, resolve_names: bool) -> bool:
+    """Return whether ``certificate`` is valid for a client at ``ip``. Loopback is ``localhost`` without a lookup."""
+    address = _ip(ip)
+    if address is not None and address.is_loopback and "localhost" in map(str.lower, certificate.names):
+        await trio.lowlevel.checkpoint()
+        return True
+    return await verify_host_name(certificate, ip, resolve_names=resolve_names)
+
+
+async def is_resolvable(host: str) -> bool:
+    """Return whether ``host`` resolves on this machine."""
+    return bool(await _ips(host))
+
+
+def _matches(names: list[str], host: str) -> bool:
+    """Return whether ``host`` is in ``names``, literally or through a wildcard for its first label."""
+    host = host.lower().rstrip(".")
+    _, dot, domain = host.partition(".")
+    return host in names or (bool(dot) and _ip(host) is None and f"*.{domain}" in names)
+
+
+def _ip(text: str) -> _Ip | None:
+    try:
+        return ip_address(text)
+    except ValueError:
+        return None
+
+
+async def _ips(host: str) -> set[_Ip]:
+    try:
+        found = await resolve_host(host, 0)
+    except (OSError, UnicodeError):
+        await trio.lowlevel.checkpoint()
+        return set()
+    return {ip_address(str(name[0]).partition("%")[0]) for _, name in found}
+
+
+async def _reverse_dns_name(ip: str) -> str:
+    """Return the reverse DNS name of ``ip``, or an empty string."""
+    try:
+        return await reverse_lookup(ip)
+    except OSError:
+        await trio.lowlevel.checkpoint()
+        return ""

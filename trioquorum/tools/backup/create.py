@@ -1,0 +1,319 @@
+"""Creates a backup from the leader of a running ensemble, or from one server's data directory.
+
+A directory is the source for standalone servers, which have no quorum port, and for the remains of a peer. Its newest
+snapshot and log are loaded as at startup; a server may be running on it. An ensemble member's log may end in
+transactions that are never committed, so ensembles are backed up through their leader.
+"""
+
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+
+from trioquorum.config import ServerConfig
+from trioquorum.errors import ConfigError, ConnectFailed, CorruptSnapshot, LinkClosed, PeerProtocolError, StorageError
+from trioquorum.events import Events
+from trioquorum.offline.logs import unexpected_loss
+from trioquorum.peer.sasl import PeerAuthenticator
+from trioquorum.peer.tls import PeerTls, secured
+from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
+from trioquorum.storage.advice import Diagnosis, Remedy
+from trioquorum.storage.layout import find_layout
+from trioquorum.storage.snapshot_format import SnapshotParser
+from trioquorum.tools.backup import archive
+from trioquorum.tools.backup.archive import Manifest
+from trioquorum.tools.backup.directory import load_directory, require_log_dir, with_advice
+from trioquorum.tools.monitor.status import Target, ensemble_status, fetch_membership, peer_targets
+from trioquorum.transport import Address, ByteLink, Link, Transports
+from trioquorum.tree.apply import apply_txn
+from trioquorum.tree.data_tree import DataTree, TreeFactory
+from trioquorum.wire.quorum import decode_packets, encode_packets
+from trioquorum.wire.txn import decode_txn
+from trioquorum.zab import learner_effects as effects
+from trioquorum.zab.learner import Learner
+from trioquorum.zab.losses import LossKind
+from trioquorum.zab.quorum import QuorumConfig
+
+# The backup client joins the leader as an unlisted observer, receives the whole tree, and disconnects.
+#
+# The leader sends a fuzzy snapshot, followed by every transaction committed meanwhile. By NEWLEADER, all transactions
+# that the snapshot may partly contain have arrived, and applying them in order makes the tree exact. The client also
+# waits for UPTODATE: only a leader with a quorum sends that, so nothing in the copy can be rolled back later. It writes
+# nothing to the ensemble.
+#
+# A deposed leader that has not noticed yet may still serve the copy, which is then slightly stale but consistent.
+
+BACKUP_OBSERVER_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
+"""Above every valid member id. Chosen at random, because two clients with the same id would disconnect each other."""
+
+CONNECT_TIMEOUT_S: Final = 5.0
+RETRY_S: Final = 0.25
+PARSE_BYTES: Final = 32 << 10
+TXNS_PER_CHECKPOINT: Final = 128
+
+
+class Copy(msgspec.Struct, kw_only=True):
+    """An ensemble's tree as of ``tree.last_zxid``, committed by the leader of ``epoch`` at ``source``.
+
+    ``txns`` is the number of transactions committed during the transfer.
+    """
+
+    tree: DataTree
+    epoch: int
+    source: str
+    txns: int
+
+
+async def copy_tree(
+    addresses: Sequence[Address],
+    transports: Transports,
+    rng: random.Random,
+    *,
+    frame_bytes_max: int,
+    patience_s: float,
+    silence_s: float,
+    received: Callable[[int], object] = lambda _: None,
+    new_tree: TreeFactory = DataTree,
+    proofs: PeerAuthenticator | None = None,
+) -> Copy:
+    """Copy the tree from whichever of the quorum ``addresses`` leads; only a leader listens on that port.
+
+    Retries for ``patience_s``, in case an election is in progress or the leader is at its learner limit. ``silence_s``
+    is the read timeout. ``received`` reports progress in bytes. ``proofs`` holds the SASL credentials that the peers
+    require.
+
+    Raises:
+        ConnectFailed: no leader provided a copy; the message gives the reason for each address.
+    """
+    give_up_at = trio.current_time() + patience_s
+    reasons: dict[Address, str] = {}
+    while True:
+        for address in addresses:
+            try:
+                return await _copy_from(
+                    address, transports, rng, frame_bytes_max, silence_s, received, new_tree, proofs
+                )
+            except (LinkClosed, PeerProtocolError) as error:
+                reasons[address] = str(error)
+        if trio.current_time() >= give_up_at:
+            failures = "; ".join(f"{at}: {reason.removeprefix(f'{at}: ')}" for at, reason in reasons.items())
+            raise ConnectFailed(
+                f"cannot fetch a snapshot from a leader ({failures or 'no addresses to try'}); a backup needs the "
+                "leader's quorum port, so run it where that is reachable, such as in a server's container"
+            )
+        await trio.sleep(RETRY_S)
+
+
+async def _copy_from(
+    address: Address,
+    transports: Transports,
+    rng: random.Random,
+    frame_bytes_max: int,
+    silence_s: float,
+    received: Callable[[int], object],
+    new_tree: TreeFactory,
+    proofs: PeerAuthenticator | None,
+) -> Copy:
+    with trio.move_on_after(CONNECT_TIMEOUT_S) as limit:
+        link = await transports[address.scheme].connect(address, frame_bytes_max=frame_bytes_max)
+    if limit.cancelled_caught:
+        raise ConnectFailed("no response")
+    try:
+        if proofs is not None and isinstance(link, ByteLink):
+            await proofs.prove(link)
+        return await BackupObserver(link, rng.choice(BACKUP_OBSERVER_IDS), silence_s, received, new_tree).copy(
+            str(address)
+        )
+    finally:
+        await link.aclose()
+
+
+class BackupObserver:
+    """Copies the tree over one ``link`` as an unlisted observer. The caller closes the link."""
+
+    def __init__(
+        self,
+        link: Link,
+        guest_id: int,
+        silence_s: float,
+        received: Callable[[int], object] = lambda _: None,
+        new_tree: TreeFactory = DataTree,
+    ) -> None:
+        # A current epoch of −1 means "do not count me"; a last zxid of −1 requests a snapshot.
+        self._machine = Learner(
+            guest_id, observer=True, accepted_epoch=0, current_epoch=-1, last_zxid=-1, config_version=0
+        )
+        self._link = link
+        self._idle_timeout_s = silence_s
+        self._received = received
+        self._tree = new_tree()
+        self._txns = 0
+
+    async def copy(self, source: str) -> Copy:
+        """Receive until the tree is exact and known to be committed.
+
+        Raises:
+            LinkClosed: the leader disconnected, timed out, or is at its learner limit.
+            PeerProtocolError: the leader sent invalid data.
+        """
+        machine = self._machine
+        await self._link.send(encode_packets([machine.first_packet()]))
+        while not machine.serving:
+            frame = await self._receive()
+            self._received(len(frame))
+            for effect in machine.receive_batch(decode_packets(frame)):
+                await self._execute(effect)
+        return Copy(tree=self._tree, epoch=machine.epoch, source=source, txns=self._txns)
+
+    async def _receive(self) -> bytes:
+        with trio.move_on_after(self._idle_timeout_s):
+            return await self._link.receive()
+        raise LinkClosed(f"no data received for {self._idle_timeout_s:.0f} s")
+
+    async def _execute(self, effect: effects.Effect) -> None:
+        """Execute a learner effect, ignoring those that concern the disk, the membership and clients."""
+        match effect:
+            case effects.SendPacket(packet):
+                await self._link.send(encode_packets([packet]))
+            case effects.LoadSnapshot(zxid):
+                await self._load(zxid)
+                self._machine.snapshot_loaded()
+            case effects.Commit(records):
+                await self._apply([payload for _, payload in records])
+            case effects.Activate(_, _, payload) if payload is not None:
+                await self._apply([payload])
+            case effects.Truncate():
+                raise PeerProtocolError("unexpected TRUNC for a learner with no history")
+            case _:
+                await trio.lowlevel.checkpoint()
+
+    async def _load(self, zxid: int) -> None:
+        """Receive the snapshot announced as of ``zxid``."""
+        parser = SnapshotParser(self._tree, body=True)
+        try:
+            while chunk := await self._receive():
+                self._received(len(chunk))
+                for at in range(0, len(chunk), PARSE_BYTES):
+                    parser.feed(chunk[at : at + PARSE_BYTES])
+                    await trio.lowlevel.checkpoint()
+            parser.finish()
+        except CorruptSnapshot as error:
+            raise PeerProtocolError(f"the leader's snapshot is damaged: {error}") from None
+        self._tree.last_zxid = zxid
+
+    async def _apply(self, payloads: Sequence[bytes]) -> None:
+        for payload in payloads:
+            apply_txn(self._tree, decode_txn(payload))
+            self._txns += 1
+            if self._txns % TXNS_PER_CHECKPOINT == 0:
+                await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()
+
+
+FRAME_BYTES_MAX: Final = 1 << 30
+"""Generous, because the ensemble's own limit on znode size is unknown here."""
+
+SILENT_ROLES: Final = ("unreachable", "unknown", "standalone")
+"""Roles, as reported by ``status``, in which a server never returns an ensemble's configuration."""
+
+
+async def back_up_ensemble(
+    folder: Path,
+    server: ServerConfig | None,
+    targets: Sequence[Target],
+    transports: Transports | None = None,
+    *,
+    patience_s: float,
+    received: Callable[[int], object] = lambda _: None,
+) -> Manifest:
+    """Back up to ``folder`` the ensemble that ``server`` belongs to, or that ``targets`` serve.
+
+    ``transports`` holds the credentials for ``ws`` and ``wss`` addresses, and ``server`` those for ``tcp``.
+
+    Raises:
+        ConfigError: no peer reports the quorum addresses, or a TLS file cannot be used.
+        ConnectFailed: no leader provided a copy.
+        StorageError: ``folder`` is not empty.
+        OSError: the backup cannot be written.
+    """
+    archive.require_empty(folder)
+    addresses = await _addresses(server, targets, patience_s)
+    transports = transports or Transports()
+    if server is not None and server.peer_tls is not None:
+        transports = secured(transports, PeerTls(server.peer_tls, Events()))
+    copy = await copy_tree(
+        addresses,
+        transports,
+        fresh_random(),
+        frame_bytes_max=FRAME_BYTES_MAX,
+        patience_s=patience_s,
+        silence_s=patience_s,
+        received=received,
+        new_tree=partial(DataTree, emulates_353=server is not None and server.emulate_353_ttl_nodes),
+        proofs=None if server is None else PeerAuthenticator(server.peer_sasl, fresh_nonce, votes=False),
+    )
+    return archive.write(folder, copy.tree, source=copy.source, epoch=copy.epoch, now_ms=wall_clock_ms())
+
+
+async def _addresses(server: ServerConfig | None, targets: Sequence[Target], patience_s: float) -> list[Address]:
+    """Return the voters' quorum addresses: first from the live configuration, then from the file.
+
+    Without a file, peers in an election are polled for up to ``patience_s`` until one reports the configuration.
+    """
+    configs: list[QuorumConfig] = []
+    asked = targets or peer_targets(server.peers if server is not None else ())
+    live = await fetch_membership(asked)
+    give_up_at = trio.current_time() + patience_s
+    while live is None and server is None and trio.current_time() < give_up_at and await _any_peer_responds(asked):
+        await trio.sleep(RETRY_S)
+        live = await fetch_membership(asked)
+    if live is not None:
+        configs.append(live)
+    if server is not None and server.peers:
+        configs.append(server.quorum_config())
+    if not configs:
+        if any(peer.role == "standalone" for peer in (await ensemble_status(asked)).peers):
+            raise ConfigError("a standalone server is backed up from its files; specify its directory with --data-dir")
+        raise ConfigError(
+            "no ensemble member responds to `conf`; specify the ensemble with --peers, or a standalone server's "
+            "directory with --data-dir"
+        )
+    found = [Address.parse(config.members[sid].quorum) for config in configs for sid in sorted(config.voters)]
+    return list(dict.fromkeys(found))
+
+
+async def _any_peer_responds(targets: Sequence[Target]) -> bool:
+    """Return True if a peer responds that could report the configuration after an election."""
+    return any(peer.role not in SILENT_ROLES for peer in (await ensemble_status(targets)).peers)
+
+
+async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None = None) -> Manifest:
+    """Back up to ``folder`` the tree that a server would load from a data directory.
+
+    Raises:
+        StorageError: a server would not start from the directory, data is missing, or ``folder`` is not empty.
+        OSError: the backup cannot be written.
+    """
+    archive.require_empty(folder)
+    layout = find_layout(data_dir, log_dir)
+    require_log_dir(layout)
+    try:
+        loaded = await load_directory(*layout.configured)
+    except StorageError as error:
+        raise type(error)(with_advice(error, layout)) from None
+    if loaded.loss is not None and loaded.loss.kind is LossKind.UNKNOWN_SOURCE:
+        raise StorageError(Diagnosis(f"{data_dir}: {loaded.loss}, so no backup was made", Remedy.REMOVE_FOREIGN_FILES))
+    if loss := unexpected_loss(loaded.loss):
+        raise StorageError(
+            f"{data_dir} is incomplete, so no backup was made: {loss}; back up another server, put the missing files "
+            f"back, or accept the loss with `trioquorum recover {layout.as_arguments()}`"
+        )
+    cluster_id = loaded.origin.born if loaded.origin.rolled_back else None
+    source = str(layout.snapshots)
+    return archive.write(
+        folder, loaded.tree, source=source, epoch=loaded.current, now_ms=wall_clock_ms(), cluster_id=cluster_id
+    )

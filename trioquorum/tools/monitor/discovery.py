@@ -1,0 +1,237 @@
+"""Finds the client and admin ports of an ensemble from a connect string, a ``peers.toml`` or a ``zoo.cfg``.
+
+A server advertises its admin port in the four-letter words ``envi`` and ``conf``, with an id of its process. The port
+reports the same id, so an address that leads elsewhere from here (loopback, a tunnel, a port in use) is never used.
+"""
+
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import trio
+
+from trioquorum.config import PeerSpec, read_peers
+from trioquorum.config.peers_toml import has_tables
+from trioquorum.config.text_file import read_java_text
+from trioquorum.config.zookeeper.entries import read_entries
+from trioquorum.config.zookeeper.servers import address, admin_port, parse_servers
+from trioquorum.errors import ConnectFailed
+from trioquorum.tools.monitor.admin_client import get_from_all, get_json
+from trioquorum.tools.monitor.status import (
+    NO_ADDRESS,
+    PeerStatus,
+    Target,
+    choose_address,
+    ensemble_status,
+    peer_targets,
+    query_four_letter_word,
+)
+from trioquorum.transport import LOOPBACK, WILDCARD_HOSTS, Address
+
+TIMEOUT_S: Final = 2.0
+
+
+class EnsembleFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The addresses in a configuration file. A standalone server has no ``peers``, but ``standalone`` client ports.
+
+    ``admins`` are the URLs of admin ports; ``admins_guessed`` means that the file has only one server's, and the others
+    are assumed to use the same port.
+    """
+
+    peers: tuple[PeerSpec, ...]
+    standalone: tuple[Address | None, ...] = ()
+    admins: list[str]
+    admins_guessed: bool = False
+
+    def targets(self, *, prefer_tls: bool) -> list[Target]:
+        """Return one client address for each server."""
+        if self.peers:
+            return peer_targets(self.peers, prefer_tls=prefer_tls)
+        return [Target(client=choose_address(self.standalone, LOOPBACK, prefer_tls=prefer_tls))]
+
+
+def is_peers_toml(path: Path) -> bool:
+    """Return whether ``path`` is a ``peers.toml`` and not a ``zoo.cfg``; raise ``ConfigError`` if it is unreadable."""
+    return path.suffix == ".toml" or has_tables(read_java_text(path)[0])
+
+
+def read_ensemble_file(path: Path) -> EnsembleFile:
+    """Read the addresses from a ``peers.toml`` or a ``zoo.cfg``. Files that only a server needs are not opened.
+
+    Raises:
+        ConfigError: the file is unreadable or invalid.
+    """
+    if is_peers_toml(path):
+        peers = read_peers(path)
+        return EnsembleFile(peers=peers, admins=[spec.admin for spec in peers if spec.admin is not None])
+    found = {key: entry for key, entry in read_entries(path, (), [], None).items() if entry.value}
+    peers = parse_servers(found, path)
+    admin, _ = admin_port(found, [])
+
+    def configured_address(key: str, host: str, scheme: str) -> Address | None:
+        return address(host, found[key].value, found[key], scheme) if key in found else None
+
+    if not peers:
+        bound = found["clientPortAddress"].value if "clientPortAddress" in found else LOOPBACK
+        ports = configured_address("clientPort", bound, "tcp"), configured_address("secureClientPort", bound, "tls")
+        return EnsembleFile(peers=(), standalone=ports, admins=[admin] if admin else [], admins_guessed=True)
+    peers = tuple(
+        msgspec.structs.replace(
+            spec,
+            client=spec.client or configured_address("clientPort", spec.quorum.host, "tcp"),
+            secure_client=spec.secure_client or configured_address("secureClientPort", spec.quorum.host, "tls"),
+        )
+        for spec in peers
+    )
+    admins = [] if admin is None else [_replace_host(admin, spec.quorum.host) for spec in peers]
+    if admin is not None and "dataDir" in found and Path(found["dataDir"].value, "myid").exists():
+        admins.insert(0, admin)  # This is the server's own machine, where a loopback address is right.
+    return EnsembleFile(peers=peers, admins=list(dict.fromkeys(admins)), admins_guessed=True)
+
+
+def _replace_host(url: str, host: str) -> str:
+    host = LOOPBACK if host in WILDCARD_HOSTS else host
+    return f"http://{f'[{host}]' if ':' in host else host}:{urlsplit(url).port}"
+
+
+async def find_members(
+    targets: Sequence[Target], tls: ssl.SSLContext | None = None
+) -> tuple[dict[Address, PeerStatus], list[str]]:
+    """Return the responding members by client address, and a problem for each member that cannot be queried."""
+    status = await ensemble_status(targets, tls=tls, use_sessions=True)
+    silent = [peer for peer in status.peers if peer.address == NO_ADDRESS or peer.role == "unreachable"]
+    found = {Address.parse(peer.address): peer for peer in status.peers if peer not in silent}
+    return found, [*(f"{describe_peer(peer)}: {peer.problem}" for peer in silent), *filter(None, [status.problem])]
+
+
+def describe_peer(peer: PeerStatus) -> str:
+    """Return the name of a peer for messages, such as ``peer 2 (10.0.0.2:2181)``."""
+    address = peer.address.partition("://")[2]
+    return address if peer.id is None else f"peer {peer.id}" + (f" ({address})" if address else "")
+
+
+async def find_admin_ports(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> tuple[list[str], list[str]]:
+    """Return the verified URLs of the members' admin ports, and a problem for each member without one."""
+    clients, problems = await find_members(targets, tls)
+    found: dict[Address, tuple[str, str]] = {}
+
+    async def find(client: Address) -> None:
+        if "adminUrl" in (fields := await _read_advertisement(client, tls)):
+            await verify(client, fields["adminUrl"], fields.get("adminInstance", ""))
+
+    async def verify(client: Address, advertised: str, instance: str) -> None:
+        try:
+            candidates = [
+                _replace_host(advertised, client.host),
+                _replace_host(advertised, urlsplit(advertised).hostname or ""),
+            ]
+        except ValueError:
+            return
+        for url in dict.fromkeys(candidates):
+            reply = await trio.to_thread.run_sync(get_json, url, "/peers.json", "", TIMEOUT_S, abandon_on_cancel=True)
+            if reply.get("instance") == instance:
+                found[client] = (instance, url)
+                return
+
+    async with trio.open_nursery() as nursery:
+        for client in clients:
+            nursery.start_soon(find, client, name="find admin port")
+    problems += [f"{describe_peer(peer)}: no admin port was found" for at, peer in clients.items() if at not in found]
+    return list(dict(found[client] for client in reversed(clients) if client in found).values())[::-1], problems
+
+
+async def _read_advertisement(client: Address, tls: ssl.SSLContext | None) -> dict[str, str]:
+    """Return the fields of the response in which a server advertises its admin port; none if it does not."""
+    for word in ("envi", "conf"):
+        lines = (await query_four_letter_word(client, word, tls=tls) or "").splitlines()
+        fields = dict(line.split("=", 1) for line in lines if "=" in line)
+        if "adminUrl" in fields or not lines:
+            break
+    return fields
+
+
+async def select_admin_ports(
+    urls: Sequence[str], targets: Sequence[Target], tls: ssl.SSLContext | None = None
+) -> list[str]:
+    """Return those ``urls`` that lead to a member of the ensemble of ``targets``, by whatever route."""
+    members: set[str] = set()
+    instances: dict[str, object] = {}
+
+    async def identify_member(client: Address) -> None:
+        if instance := (await _read_advertisement(client, tls)).get("adminInstance"):
+            members.add(instance)
+
+    async def identify_port(url: str) -> None:
+        reply = await trio.to_thread.run_sync(get_json, url, "/peers.json", "", TIMEOUT_S, abandon_on_cancel=True)
+        instances[url] = reply.get("instance")
+
+    clients, _ = await find_members(targets, tls)
+    async with trio.open_nursery() as nursery:
+        for client in clients:
+            nursery.start_soon(identify_member, client, name="identify member")
+        for url in urls:
+            nursery.start_soon(identify_port, url, name="identify admin port")
+    return [url for url in urls if str(instances[url]) in members]
+
+
+def read_membership(urls: Sequence[str]) -> tuple[dict[int, str], dict[int, str | None]]:
+    """Return the responding ``urls`` by peer id, and the other members that those list, with their configured URLs."""
+    replies = {url: reply for url, (_, reply) in get_from_all(urls, "/peers.json", "").items()}
+    covered = {reply["self"]: url for url, reply in replies.items() if reply.get("self") is not None}
+    members = [peer for reply in replies.values() for peer in reply.get("peers", ())]
+    return covered, {peer["id"]: peer["admin"] for peer in members if peer["id"] not in covered}
+
+
+def add_other_members(urls: Sequence[str], token: str, tls: ssl.SSLContext | None) -> list[str]:
+    """Return ``urls`` and the admin ports of the other members of their ensemble, as far as those can be verified."""
+    covered, missing = read_membership(urls)
+    if not missing:
+        return list(urls)
+    # Without a quorum no server reports its client port, so the configured URLs come first.
+    found = {
+        peer: url
+        for peer, url in read_membership([url for url in missing.values() if url])[0].items()
+        if missing.get(peer) == url and _list_members(url) in map(_list_members, covered.values())
+    }
+    if missing.keys() - found.keys():
+        with suppress(ConnectFailed):  # The caller reports the members that are still missing.
+            targets = [Target(client=each) for each in find_client_ports(list(covered.values()), token)]
+            found |= read_membership(trio.run(find_admin_ports, targets, tls)[0])[0]
+    return list(dict.fromkeys([*urls, *(url for peer, url in found.items() if peer in missing)]))
+
+
+def _list_members(url: str) -> object:
+    """Return the members and admin URLs that an admin port lists, or else a value that equals no other."""
+    return get_json(url, "/peers.json", "", TIMEOUT_S).get("peers") or object()
+
+
+def _is_same_process(url: str, client: Address) -> bool:
+    """Return whether an admin port and a client port report the same process id. ZooKeeper's both report none."""
+    fields = trio.run(_read_advertisement, client, None)
+    return fields.get("adminInstance") == get_json(url, "/peers.json", "", TIMEOUT_S).get("instance")
+
+
+def find_client_ports(urls: Sequence[str], token: str) -> list[Address]:
+    """Return the plain client addresses of the servers that have these admin ports.
+
+    Through a tunnel or a port mapping, the reported port may lead to a different server. Such a port is omitted.
+
+    Raises:
+        ConnectFailed: none of them reports a usable one.
+    """
+    found, problems = [], []
+    for url in urls:
+        reply = get_json(url, "/commands/conf", token, TIMEOUT_S)
+        if not isinstance(port := reply.get("client_port"), int) or port <= 0:
+            problems.append(f"{url}: {reply.get('error') or 'it has no plain client port'}")
+        elif _is_same_process(url, client := Address("tcp", urlsplit(url).hostname or "", port)):
+            found.append(client)
+        else:
+            problems.append(f"{url}: cannot verify that {client} is the same server")
+    if not found:
+        raise ConnectFailed(f"no admin port reports a usable client port ({'; '.join(problems)}); add --ensemble")
+    return found

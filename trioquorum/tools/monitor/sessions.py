@@ -1,0 +1,93 @@
+"""Lists the sessions of an ensemble, by the four-letter words ``cons`` and ``dump`` of all its servers."""
+
+import re
+import ssl
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+import trio
+
+from trioquorum.client.four_letter import four_letter_word, unverified_tls_context
+from trioquorum.tools.monitor.discovery import find_members
+from trioquorum.tools.monitor.status import Target
+from trioquorum.transport import Address
+
+TIMEOUT_S: Final = 20.0
+RESPONSE_BYTES_MAX: Final = 256 << 20
+
+_CONNECTION: Final = re.compile(r"^ ?[^/\s]*/(.+)\[\d+\]\((.*sid=.*)\)$", re.MULTILINE)
+_OWNER: Final = re.compile(r"^(0x[0-9a-f]+):\n((?:\t/.*\n)*)", re.MULTILINE)
+_SESSION: Final = re.compile(r"^\t?(0x[0-9a-f]+)(?:\t(\d+)ms)?$", re.MULTILINE)
+
+
+class SessionInfo(msgspec.Struct, kw_only=True):
+    """One session. ``client`` is None if no queried server has its connection; ``ephemerals`` is None if unknown."""
+
+    session: str
+    client: str | None = None
+    server: str | None = None
+    timeout_ms: int | None = None
+    requests: int | None = None
+    connected_ms: int | None = None
+    ephemerals: list[str] | None = None
+
+
+class SessionList(msgspec.Struct, kw_only=True):
+    """The sessions, and why the list may be incomplete. ``answered`` and ``refused`` count responses."""
+
+    sessions: list[SessionInfo] = []
+    problems: list[str] = []
+    answered: int = 0
+    refused: int = 0
+
+
+async def list_sessions(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> SessionList:
+    """Query ``targets`` and the other members concurrently, and merge their sessions."""
+    addresses, problems = await find_members(targets, tls)
+    result = SessionList(problems=problems)
+    found: dict[str, SessionInfo] = {}
+    owners: list[dict[str, list[str]]] = []
+
+    def info(session: str) -> SessionInfo:
+        return found.setdefault(session, SessionInfo(session=session))
+
+    async def query(address: Address) -> None:
+        server = str(address).partition("://")[2]
+        for client, text in _CONNECTION.findall(await _send(address, "cons", tls, result)):
+            fields = dict(re.findall(r"(\w+)=(\w+)", text))
+            each = info(fields.get("sid", ""))
+            each.client, each.server = client, server
+            each.timeout_ms, each.requests, each.connected_ms = (
+                int(fields[name]) if fields.get(name, "").isdecimal() else None for name in ("to", "recved", "est")
+            )
+        if dump := await _send(address, "dump", tls, result):
+            for session, timeout_ms in _SESSION.findall(dump):
+                info(session).timeout_ms = int(timeout_ms) if timeout_ms else info(session).timeout_ms
+            owners.append({session: paths[1:-1].split("\n\t") for session, paths in _OWNER.findall(dump) if paths})
+
+    async with trio.open_nursery() as nursery:
+        for address in addresses:
+            nursery.start_soon(query, address, name="list sessions")
+    for each in found.values():
+        each.ephemerals = owners[0].get(each.session, []) if owners else None
+    result.sessions = sorted(found.values(), key=lambda each: (len(each.session), each.session))
+    result.problems = sorted(set(result.problems))
+    return result
+
+
+async def _send(address: Address, word: str, tls: ssl.SSLContext | None, result: SessionList) -> str:
+    """Return the response to ``word``, or an empty string after recording the problem in ``result``."""
+    tls = tls or unverified_tls_context() if address.scheme == "tls" else None
+    text = await four_letter_word(
+        address.host, address.port, word, timeout_s=TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX, tls=tls
+    )
+    refused = text is not None and "not in the whitelist" in text[:200]
+    if text is None or refused or text.startswith("This ZooKeeper instance is not"):
+        result.refused += refused
+        result.problems.append(f"{address}: {'no response' if text is None else ' '.join(text.splitlines()[:2])}")
+        return ""
+    if len(text) >= RESPONSE_BYTES_MAX:
+        result.problems.append(f"{address}: the response to {word} is truncated")
+    result.answered += 1
+    return text

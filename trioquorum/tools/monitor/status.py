@@ -1,0 +1,538 @@
+"""Determines the state of an ensemble from its peers' four-letter words (config §5)."""
+
+import ssl
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+import trio
+
+from trioquorum.client import connect_tcp
+from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr, unverified_tls_context
+from trioquorum.config import PeerSpec
+from trioquorum.embedding.addresses import QUORUM as SHARED_PORT_SCHEME
+from trioquorum.errors import ConfigError, TrioquorumError
+from trioquorum.refusals import ActiveRefusal, parse_refusals
+from trioquorum.tools.monitor.liveness import Liveness, has_quorum, judge_silent_voters
+from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.zab.quorum import Member, QuorumConfig
+from trioquorum.zab.reconfig import parse_config
+
+QUERY_TIMEOUT_S = 2.0
+RESPONSE_BYTES_MAX = 1 << 20
+_WORDS = ("srvr", "mntr", "conf")
+
+HANGING_FLUSH_MS: Final = 2000
+"""A log flush that takes longer than this is reported as a problem."""
+
+_LOOKING: Final = "looks for a leader"
+
+NO_ADDRESS: Final = "-"
+"""The address of a member that could not be queried, because no client address is known to lead to it."""
+
+_NOT_QUERIED: Final = "not queried: no known client address leads to it; add one to --ensemble"
+
+_MEMBERS_UNKNOWN: Final = (
+    "the members are unknown, so some may be missing here: no server reported them; allow the four-letter word conf, "
+    "or pass a peers.toml or zoo.cfg to --ensemble"
+)
+
+_LEARNER_ROLES: Final = ("follower", "observer")
+"""Roles of peers that have a leader."""
+
+_SILENT: Final = ("unreachable", "unknown")
+"""Roles of peers that did not report their state."""
+
+_MAY_LEAD: Final = ("not serving", "unknown")
+"""Roles reported for a leader that serves no clients or cannot be queried."""
+
+
+class Target(msgspec.Struct, frozen=True, kw_only=True):
+    """A peer to query. ``client`` is None if it has no client port; ``id`` is None for a bare host name."""
+
+    client: Address | None
+    id: int | None = None
+
+
+class PeerStatus(msgspec.Struct, kw_only=True):
+    """The status of one peer.
+
+    ``role`` is the mode that the peer reports, or ``not serving``, ``unreachable`` or ``unknown``. ``unlisted`` is a
+    learner that only its leader reports.
+    ``lag`` is the number of transactions behind the leader; a lower bound if the peer is in an older epoch.
+    ``member`` is its role in the current configuration: ``participant``, ``observer``, ``no``, or None if unknown.
+    ``runs`` is the server software and version, such as ``ZooKeeper 3.9.6``.
+    ``synced_followers`` is the number of voters that a leader counts as in sync.
+    ``refusals`` are the reasons why it refuses to vote, lead, follow, write or admit clients; ``problem`` repeats them.
+    """
+
+    id: int | None
+    address: str
+    role: str
+    epoch: int | None = None
+    zxid: str | None = None
+    lag: int | None = None
+    sessions: int | None = None
+    member: str | None = None
+    runs: str | None = None
+    synced_followers: int | None = None
+    problem: str | None = None
+    refusals: list[ActiveRefusal] = []
+
+
+class EnsembleStatus(msgspec.Struct, kw_only=True):
+    """The status of the given peers and of all other members, and whether a quorum is serving.
+
+    ``problem`` says why ``peers`` may be incomplete. With ``quorum_unknown``, ``quorum`` is false only because the
+    peers that would show it do not respond.
+    """
+
+    quorum: bool
+    peers: list[PeerStatus]
+    problem: str | None = None
+    quorum_unknown: bool = False
+
+
+class _Responses(msgspec.Struct, kw_only=True):
+    """The parsed responses of one server. ``config`` is its membership, and ``unlisted`` the learners outside of it."""
+
+    status: PeerStatus
+    config: QuorumConfig | None
+    unlisted: set[int]
+    links: "_Links"
+
+
+class _Links(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a peer's last link probes. A peer that is stalling cannot measure round-trip times."""
+
+    unreached: set[int]
+    slow: set[int]
+    slow_ms: int
+    stalling: bool
+
+
+def peer_targets(peers: Iterable[PeerSpec], *, prefer_tls: bool = False) -> list[Target]:
+    """Return the targets to query for the peers of a configuration file."""
+    found = [
+        Target(client=choose_address((it.client, it.secure_client), it.quorum.host, prefer_tls=prefer_tls), id=it.id)
+        for it in peers
+    ]
+    shared = shared_addresses(each.client for each in found)
+    return [each for each in found if each.client not in shared] + [Target(client=client, id=None) for client in shared]
+
+
+def shared_addresses(clients: Iterable[Address | None]) -> list[Address]:
+    """Return client addresses that several members share: loopback behind a proxy, which reaches only the local one."""
+    return [client for client, count in Counter(filter(None, clients)).items() if count > 1]
+
+
+def choose_address(clients: Iterable[Address | None], host: str, *, prefer_tls: bool = False) -> Address | None:
+    """Choose the client address at which a command reaches a server; ``host`` replaces a wildcard host.
+
+    The scheme of the result says whether to use TLS.
+    """
+    usable = [each for each in clients if each is not None and each.scheme in ("tcp", "tls")]
+    found = min(usable, key=lambda each: (each.scheme == "tls") != prefer_tls, default=None)
+    if found is not None and found.host in WILDCARD_HOSTS:
+        return msgspec.structs.replace(found, host=host)
+    return found
+
+
+async def ensemble_status(
+    targets: Sequence[Target],
+    ensemble: QuorumConfig | None = None,
+    tls: ssl.SSLContext | None = None,
+    *,
+    use_sessions: bool = False,
+) -> EnsembleStatus:
+    """Query all targets concurrently, then the other members. Every member gets a row, even if it cannot be queried.
+
+    ``tls`` is used for TLS ports, which it makes the first choice; without it their certificates are not verified. With
+    ``use_sessions``, a server that refuses ``conf`` is asked for its id and membership through a session.
+
+    The members are those of the newest configuration that a server reports, or else those of ``ensemble``. They define
+    the quorum if all of them were queried; otherwise the leader's count of followers, or a majority of the queried
+    voters, does.
+    """
+    responses = await _query_all(targets, tls, use_sessions=use_sessions)
+    live = _newest_config(responses)
+    if live is not None:
+        _identify([each.status for each in responses], live, prefer_tls=tls is not None)
+        responses += await _query_other_members(live, targets, {each.status.id for each in responses}, tls)
+    peers = [each.status for each in responses]
+    ids = {peer.id for peer in peers}
+    complete = next((each for each in (live, ensemble) if each is not None and each.members.keys() <= ids), None)
+    _compare_peers(peers)
+    _add_link_problems(peers, {each.status.id: each.links for each in responses if each.status.id is not None})
+    members = live or ensemble
+    quorum = _leader_counts_quorum(peers, members)
+    if quorum is None or (quorum and complete is not None):
+        quorum = _has_quorum(peers, complete)
+    missing = sorted(members.members.keys() - ids if members else ())
+    peers += [PeerStatus(id=sid, address=NO_ADDRESS, role="unknown", problem=_NOT_QUERIED) for sid in missing]
+    if live is not None:
+        for peer in peers:
+            peer.member = _describe_membership(peer, live)
+    for peer in silent_followers(peers):
+        peer.problem = f"{peer.problem}; its leader counts it as in sync"
+    for sid in sorted({sid for each in responses for sid in each.unlisted} - ids):
+        problem = "follows the leader, but is in no list of members"
+        peers.append(PeerStatus(id=sid, address=NO_ADDRESS, role="unlisted", member="no", problem=problem))
+    known = members is not None or all(peer.role in ("standalone", "unreachable") for peer in peers)
+    return EnsembleStatus(
+        quorum=bool(quorum), peers=peers, problem=None if known else _MEMBERS_UNKNOWN, quorum_unknown=quorum is None
+    )
+
+
+async def fetch_membership(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
+    """Return the newest configuration that any serving target reports, or ``None``."""
+    return _newest_config([each for each in await _query_all(targets, tls) if each.status.role != "not serving"])
+
+
+def _newest_config(responses: Iterable[_Responses]) -> QuorumConfig | None:
+    """Return the configuration with the highest version; among equal ones, that of a serving peer."""
+    found = [(each.config, each.status.role != "not serving") for each in responses if each.config is not None]
+    return max(found, key=lambda each: (each[0].version, each[1]))[0] if found else None
+
+
+async def _query_other_members(
+    config: QuorumConfig, targets: Sequence[Target], known: set[int | None], tls: ssl.SSLContext | None
+) -> list[_Responses]:
+    """Query the members of ``config`` that are not ``known`` yet, and omit those that no address leads to.
+
+    Classic ``server.N`` lines have no client port, and such servers usually share one port number. A member is tried at
+    that port, but the response counts only if it has the member's id.
+    """
+    given = [each.client for each in targets if each.client is not None]
+    listed = [each for each in _member_targets(config, prefer_tls=tls is not None) if each.id not in known]
+    guessed = [
+        Target(client=msgspec.structs.replace(given[0], host=Address.parse(member.quorum).host), id=sid)
+        for sid, member in config.members.items()
+        if sid not in known and not (member.client or member.secure_client) and all(each.id != sid for each in listed)
+    ]
+    is_remote = not any(each.host in LOOPBACK_HOSTS for each in given)
+    others = [
+        each
+        for each in (*listed, *guessed)
+        # A remote ensemble's loopback addresses would lead to this machine.
+        if each.client is not None
+        and each.client not in given
+        and not (is_remote and each.client.host in LOOPBACK_HOSTS)
+    ]
+    responses = await _query_all([each if each in listed else Target(client=each.client) for each in others], tls)
+    return [each for target, each in zip(others, responses, strict=True) if each.status.id == target.id]
+
+
+async def _query_all(
+    targets: Sequence[Target], tls: ssl.SSLContext | None = None, *, use_sessions: bool = False
+) -> list[_Responses]:
+    """Query the targets concurrently, and return their responses in the same order."""
+    found: dict[int, _Responses] = {}
+
+    async def query_one(index: int, target: Target) -> None:
+        found[index] = each = await _query(target, tls)
+        if use_sessions and target.client and each.config is None and each.status.role in ("leader", *_LEARNER_ROLES):
+            sid, each.config = await _query_by_session(target.client, tls)
+            each.status.id = each.status.id if sid is None else sid
+
+    async with trio.open_nursery() as nursery:
+        for index, target in enumerate(targets):
+            nursery.start_soon(query_one, index, target)
+    return [found[index] for index in range(len(targets))]
+
+
+async def _query(target: Target, tls: ssl.SSLContext | None) -> _Responses:
+    answers: dict[str, str | None] = {}
+    tls_problems: list[str] = []
+
+    async def send(address: Address, word: str) -> None:
+        answers[word] = await query_four_letter_word(address, word, tls=tls, on_tls_problem=tls_problems.append)
+
+    async with trio.open_nursery() as nursery:
+        if target.client is not None:
+            for word in _WORDS:
+                nursery.start_soon(send, target.client, word)
+    srvr, mntr, conf = answers.get("srvr"), answers.get("mntr") or "", answers.get("conf") or ""
+    status = _status(target, srvr, mntr)
+    if srvr is None and tls_problems:
+        status.problem = tls_problems[0]
+    status.refusals = parse_refusals(srvr or "") or parse_refusals(conf)
+    my_id, config = _configuration(conf)
+    if status.id is None:
+        status.id = my_id
+    elif my_id not in (None, status.id):
+        status = PeerStatus(id=status.id, address=status.address, role="unknown")
+        status.problem, config = f"server {my_id} responds at this address", None
+    unlisted = _ids(conf, "unlistedLearners")
+    return _Responses(status=status, config=config, unlisted=unlisted, links=_links(conf, read_mntr(mntr)))
+
+
+async def _query_by_session(address: Address, tls: ssl.SSLContext | None) -> tuple[int | None, QuorumConfig | None]:
+    """Return a server's id, which is the top byte of the session ids that it issues, and its membership."""
+    with trio.move_on_after(2 * QUERY_TIMEOUT_S):
+        try:
+            async with connect_tcp(str(address).partition("://")[2], tls=tls_context_for(address, tls)) as client:
+                config, sid = parse_config((await client.get_config())[0]), client.session >> 56 & 0xFF
+        except TrioquorumError:
+            return None, None  # Reported as an unknown membership.
+        if sid in config.members:
+            return sid, config
+    return None, None
+
+
+def _configuration(conf: str) -> tuple[int | None, QuorumConfig | None]:
+    """Parse the server id and membership from ``conf`` output. Both are None if it has no membership."""
+    settings, membership, text = conf.partition("membership: ")
+    if not membership:
+        return None, None
+    parsed = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
+    try:
+        return int(parsed.get("serverId", "")), parse_config(text)
+    except (ValueError, ConfigError):
+        return None, None
+
+
+def _ids(conf: str, name: str) -> set[int]:
+    """Parse a list of server ids, such as ``unlistedLearners``, from ``conf`` output."""
+    lists = [line.partition("=")[2] for line in conf.splitlines() if line.startswith(f"{name}=")]
+    return {int(sid) for each in lists for sid in each.split(",") if sid.isdecimal()}
+
+
+def _links(conf: str, numbers: Mapping[str, int]) -> _Links:
+    return _Links(
+        unreached=_ids(conf, "unreachedVoters"),
+        slow=_ids(conf, "slowVoters"),
+        slow_ms=numbers.get("slow_link_ms", 0),
+        stalling=bool(numbers.get("standstill_ms")),
+    )
+
+
+def _add_link_problems(peers: Sequence[PeerStatus], links: Mapping[int, _Links]) -> None:
+    """Add broken and slow links to the peers' problems, except links to peers that are down or stalling."""
+    steady = {sid: each for sid, each in links.items() if not each.stalling}
+    serving = {peer.id for peer in peers if peer.role in ("leader", "follower")} & steady.keys()
+    for peer in peers:
+        found = [peer.problem] if peer.problem else []
+        if peer.id is not None and peer.id in serving:
+            own = steady[peer.id]
+            if cut := own.unreached & serving:
+                found.append(f"cannot reach peer {_format_ids(cut)}")
+            if slow := own.slow & serving:
+                found.append(f"slow link to peer {_format_ids(slow)}: a round trip takes {own.slow_ms} ms")
+        elif peer.problem == _LOOKING and (by := [sid for sid in steady if peer.id in steady[sid].unreached]):
+            found.append(f"peer {_format_ids(by)} cannot reach it")
+        peer.problem = "; ".join([*found, *map(str, peer.refusals)]) or None
+
+
+def _format_ids(ids: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(ids)))
+
+
+def _member_targets(config: QuorumConfig, *, prefer_tls: bool) -> list[Target]:
+    """Return the members that have their own client address in ``config``, or the shared port of a cluster."""
+    found = []
+    for sid, member in sorted(config.members.items()):
+        quorum = Address.parse(member.quorum)
+        if clients := [Address.parse(each) for each in (member.client, member.secure_client) if each is not None]:
+            found.append(Target(client=choose_address(clients, quorum.host, prefer_tls=prefer_tls), id=sid))
+        elif quorum.scheme == SHARED_PORT_SCHEME:
+            found.append(Target(client=Address("tcp", quorum.host, quorum.port), id=sid))
+    shared = shared_addresses(each.client for each in found)
+    return [each for each in found if each.client not in shared]
+
+
+def _identify(peers: Sequence[PeerStatus], config: QuorumConfig, *, prefer_tls: bool) -> None:
+    """Fill in the ids of peers that did not report one, if exactly one remaining member fits their address."""
+    listed = {each.id: str(each.client) for each in _member_targets(config, prefer_tls=prefer_tls)}
+    for peer in peers:
+        if peer.id is None and peer.address != NO_ADDRESS:
+            host, known = Address.parse(peer.address).host, {each.id for each in peers}
+            matches = [sid for sid, address in listed.items() if address == peer.address] or [
+                sid
+                for sid, member in config.members.items()
+                if sid not in known and sid not in listed and Address.parse(member.quorum).host == host
+            ]
+            # A serving peer without an id may be another name of a member that has its row already.
+            if len(matches) == 1 and (matches[0] in listed or peer.role in ("unreachable", "not serving")):
+                peer.id = matches[0]
+
+
+def _describe_membership(peer: PeerStatus, config: QuorumConfig) -> str | None:
+    if peer.id is None:
+        return None
+    member = config.members.get(peer.id)
+    return "no" if member is None else member.role
+
+
+async def query_four_letter_word(
+    address: Address,
+    word: str,
+    timeout_s: float = QUERY_TIMEOUT_S,
+    tls: ssl.SSLContext | None = None,
+    on_tls_problem: Callable[[str], object] = lambda _: None,
+) -> str | None:
+    """Send a four-letter word and return the response, or ``None`` on failure or timeout.
+
+    ``on_tls_problem`` is called with a description if TLS was the reason for a failure.
+    """
+    return await four_letter_word(
+        address.host,
+        address.port,
+        word,
+        timeout_s=timeout_s,
+        bytes_max=RESPONSE_BYTES_MAX,
+        tls=tls_context_for(address, tls),
+        on_tls_error=lambda error: on_tls_problem(_describe_tls_error(error)),
+    )
+
+
+def tls_context_for(address: Address, tls: ssl.SSLContext | None) -> ssl.SSLContext | None:
+    """Return the context with which to connect to ``address``: none for a plain port, even if ``tls`` is given."""
+    return (tls or unverified_tls_context()) if address.scheme == "tls" else None
+
+
+def _describe_tls_error(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is refused: {error.verify_message}; check --tls-authority"
+    reason = str(getattr(error, "reason", None) or error).lower().replace("_", " ")
+    if "certificate" in reason or "unknown ca" in reason:
+        return f"it refuses our certificate: {reason}; check --tls-certificate"
+    return f"the TLS handshake fails: {reason}; if it requires a client certificate, pass --tls-certificate"
+
+
+def _status(target: Target, srvr: str | None, mntr: str | None) -> PeerStatus:
+    """Build a peer's status from its ``srvr`` and ``mntr`` output."""
+    status = PeerStatus(
+        id=target.id, address=NO_ADDRESS if target.client is None else str(target.client), role="unknown"
+    )
+    if target.client is None:
+        status.problem = "no client port to query"
+    elif srvr is None:
+        status.role, status.problem = "unreachable", "no response"
+    elif "not currently serving" in srvr:
+        status.role, status.problem = "not serving", _local_problems(read_mntr(mntr or "")) or _LOOKING
+    elif not (parsed := read_srvr(srvr)).role:
+        first = (srvr.splitlines() or ["nothing"])[0]
+        status.problem = f"srvr answers: {first}"
+    else:
+        status.role, status.runs = parsed.role, parsed.program or None
+        if parsed.zxid >= 0:
+            status.zxid, status.epoch = f"{parsed.zxid:#x}", zxid_epoch(parsed.zxid)
+        numbers = read_mntr(mntr or "")
+        status.sessions = numbers.get("global_sessions")
+        if "synced_followers" in numbers:
+            status.synced_followers = numbers["synced_followers"] - numbers.get("synced_non_voting_followers", 0)
+        status.problem = _local_problems(numbers)
+    return status
+
+
+def _local_problems(numbers: Mapping[str, int]) -> str | None:
+    """Describe the local problems (disk, stalls) that a peer's ``mntr`` output shows."""
+    found = []
+    if received := numbers.get("sync_received_bytes"):
+        found.append(f"is catching up: has received {received / (1 << 20):,.1f} MiB so far")
+    if numbers.get("disk_nearly_full"):
+        found.append("its disk is nearly full")
+    if (hangs_ms := numbers.get("pending_flush_ms", 0)) > HANGING_FLUSH_MS:
+        found.append(f"its disk has not responded for {hangs_ms // 1000} s")
+    if stall_ms := numbers.get("standstill_ms"):
+        found.append(f"stalls repeatedly, for {stall_ms} ms or longer")
+    return "; ".join(found) or None
+
+
+def _zxid(status: PeerStatus) -> int | None:
+    try:
+        return int(status.zxid or "", 16)
+    except ValueError:
+        return None
+
+
+def _newest_leader(peers: Iterable[PeerStatus]) -> PeerStatus | None:
+    """Return the leader with the highest zxid. An older leader may not have noticed yet that it was deposed."""
+    leaders = [peer for peer in peers if peer.role == "leader"]
+    return max(leaders, key=lambda peer: _zxid(peer) or 0, default=None)
+
+
+def _compare_peers(peers: Sequence[PeerStatus]) -> None:
+    """Fill in each peer's lag, and the problems that only a comparison of peers reveals."""
+    leader = _newest_leader(peers)
+    if leader is None:
+        if any(peer.role in _LEARNER_ROLES for peer in peers):
+            for peer in peers:
+                if peer.problem == _LOOKING:
+                    peer.problem = "takes no clients: it leads with leaderServes=no, or looks for a leader"
+        return
+    latest = _zxid(leader) or 0
+    # Until an epoch has a transaction, its learners report a zxid of an earlier one.
+    followers = sum(peer.role == "follower" for peer in peers)
+    all_follow = sum(peer.role == "leader" for peer in peers) == 1 and leader.synced_followers in (None, followers)
+    for peer in peers:
+        zxid = _zxid(peer)
+        if zxid is None:
+            continue
+        if peer is not leader and peer.role in ("leader", "standalone"):
+            peer.problem = f"is a {peer.role} beside the leader of epoch {leader.epoch}"
+        if peer.role in _LEARNER_ROLES and all_follow and not zxid_counter(latest):
+            peer.epoch = leader.epoch
+        same_epoch = zxid_epoch(zxid) == zxid_epoch(latest)
+        peer.lag = max(0, latest - zxid if same_epoch else zxid_counter(latest) if zxid < latest else 0)
+
+
+def _leader_counts_quorum(peers: Sequence[PeerStatus], members: QuorumConfig | None) -> bool | None:
+    """Return whether the leader counts enough followers, or None if unknown. Others may follow an older leader."""
+    leader = _newest_leader(peers)
+    if leader is None or leader.synced_followers is None or members is None or members.hierarchical:
+        return None
+    return leader.synced_followers >= len(members.voters) // 2
+
+
+def _judge_silent(voters: Sequence[PeerStatus]) -> Liveness:
+    """Return the state of the silent peers among ``voters``."""
+    leader = _newest_leader(voters)
+    return judge_silent_voters(
+        silent=sum(peer.role in _SILENT for peer in voters),
+        followers=sum(peer.role == "follower" for peer in voters),
+        synced=None if leader is None else leader.synced_followers,
+    )
+
+
+def silent_followers(peers: Sequence[PeerStatus]) -> list[PeerStatus]:
+    """Return the voters that could not be queried, if their leader's count shows that all of them are in sync."""
+    voters = [peer for peer in peers if peer.member == "participant"]
+    return [peer for peer in voters if peer.role in _SILENT] if _judge_silent(voters) is Liveness.UP else []
+
+
+def _has_quorum(peers: Sequence[PeerStatus], ensemble: QuorumConfig | None) -> bool | None:
+    """Return whether a leader and a quorum are serving, or a standalone server is; None if that is unknown.
+
+    A serving leader is believed unless the other responses rule out its quorum, since it may not have noticed that its
+    followers left. A learner implies a leader, which either was not queried, or takes no clients (``leaderServes=no``)
+    and looks like a peer that is not serving. A leader that does not respond may hang, so the quorum is then unknown.
+
+    Without ``ensemble``, every peer but the observers is taken for a voter.
+    """
+    if [peer.role for peer in peers] == ["standalone"]:
+        return True
+    leader = _newest_leader(peers)
+    if leader is None and not any(peer.role in _LEARNER_ROLES for peer in peers):
+        return None if all(peer.role in _SILENT for peer in peers) else False
+    is_guessed = ensemble is None
+    if ensemble is None:
+        voters = list(enumerate(peer for peer in peers if peer.role != "observer"))
+        ensemble = QuorumConfig(Member(sid, "", "") for sid, _ in voters)
+    else:
+        voters = [(peer.id, peer) for peer in peers if peer.id is not None and peer.id in ensemble.voters]
+    ids = {sid for sid, peer in voters if peer.role == "follower" or peer is leader}
+    if ids >= ensemble.voters:
+        return True  # They may follow a leader that their list omits, as while an ensemble shrinks.
+    are_down = _judge_silent([peer for _, peer in voters]) is Liveness.DOWN
+    unknown = {sid for sid, peer in voters if peer.role in _SILENT and not are_down}
+    found = has_quorum(ensemble, ids, unknown)
+    if leader is not None:
+        return found is not False
+    leading = [{sid} for sid, peer in voters if peer.role in _MAY_LEAD]
+    if (found and is_guessed) or any(ensemble.contains_quorum(ids | each) for each in leading):
+        return True
+    return None if unknown and found is not False else False

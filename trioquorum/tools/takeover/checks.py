@@ -1,0 +1,508 @@
+"""Read-only preflight checks: whether a server of a live ensemble can be replaced now, and which one is next.
+
+Facts are gathered from the servers' client ports (``probe_all``) and from their ``zoo.cfg`` and data (``read_file``).
+``in_the_way`` and ``remarks`` evaluate them without I/O. ``tools/takeover/rolling_replace.py`` repeats this before
+every step.
+"""
+
+import ssl
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+import trio
+from msgspec import structs
+
+from trioquorum.client import Client, connect_tcp
+from trioquorum.client.four_letter import read_mntr, read_srvr
+from trioquorum.config import ServerConfig
+from trioquorum.config.secret import MASK, Secret
+from trioquorum.config.text_file import read_my_id
+from trioquorum.config.zookeeper.entries import read_entries
+from trioquorum.config.zookeeper.servers import parse_servers
+from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
+from trioquorum.errors import Code, ConfigError, RequestFailed, StorageError, TrioquorumError, first_cause
+from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.server.tls.certificate_checks import inspect_certificates, unusable_files
+from trioquorum.tools.backup.archive import Counts, compute_counts
+from trioquorum.tools.backup.directory import load_directory
+from trioquorum.tools.monitor.liveness import Liveness, has_quorum, judge_silent_voters
+from trioquorum.tools.monitor.status import (
+    QUERY_TIMEOUT_S,
+    choose_address,
+    query_four_letter_word,
+    shared_addresses,
+    tls_context_for,
+)
+from trioquorum.tools.takeover import needs
+from trioquorum.transport import Address
+from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.reconfig import parse_config
+
+# Probing the client ports of a live ensemble, ZooKeeper's or ours
+
+Kind = Literal["trioquorum", "ZooKeeper"]
+
+SESSION_PROBE_TIMEOUT_S: Final = 10.0
+"""The timeout for one server to open a session, sync with the leader and report its configuration."""
+
+NO_ANSWER: Final = "does not answer"
+LOGIN_REQUIRED: Final = "it requires a login; pass one with --auth-file or --tls-certificate"
+
+_HAS_CONFIG: Final = (3, 5, 0)
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True):
+    """A server to probe: its id, its client address, and whether it votes."""
+
+    id: int
+    host: str
+    client: Address | None
+    votes: bool = True
+
+
+class Login(msgspec.Struct, frozen=True, kw_only=True):
+    """The credentials for sessions on the servers: a SASL user name and password, and addauth schemes and secrets."""
+
+    sasl: tuple[str, str] | None = None
+    identities: Sequence[tuple[str, bytes]] = ()
+
+    def __repr__(self) -> str:
+        return MASK
+
+
+NO_LOGIN: Final = Login()
+
+
+class Server(msgspec.Struct, kw_only=True):
+    """The probe result of one server. While it is not serving, ``kind`` and ``role`` are empty and ``silent`` says why.
+
+    ``tls`` is used if the server has no plaintext client port. ``synced`` is the number of synced followers, if the
+    leader reports it. ``zxid`` is read before all servers are asked to sync, and ``caught_up`` afterwards; ``refused``
+    is the reason why the sync failed.
+    """
+
+    member: Member
+    kind: Kind | None = None
+    version: tuple[int, int, int] = (0, 0, 0)
+    role: str = ""
+    zxid: int = -1
+    synced: int | None = None
+    caught_up: int = -1
+    config: str | None = None
+    refused: str = ""
+    silent: str = ""
+    tls: ssl.SSLContext | None = None
+    login: Login = NO_LOGIN
+
+    @asynccontextmanager
+    async def session(self, login: Login) -> AsyncIterator[Client]:
+        """Open a session on this server, authenticated with ``login``."""
+        address = self.member.client
+        assert address is not None
+        host = f"[{address.host}]" if ":" in address.host else address.host
+        tls = tls_context_for(address, self.tls)
+        async with connect_tcp(f"{host}:{address.port}", tls=tls, sasl=login.sasl) as client:
+            for scheme, secret in login.identities:
+                await client.add_auth(scheme, secret)
+            yield client
+
+    @property
+    def runs(self) -> str:
+        """The server implementation and version, for display."""
+        if self.kind is None:
+            return "?"
+        return self.kind if self.kind == "trioquorum" else f"{self.kind} {'.'.join(map(str, self.version))}"
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the client port does not respond at all. The server may be stopped, or running out of reach."""
+        return self.silent == NO_ANSWER
+
+
+async def probe_all(
+    members: Iterable[Member], tls: ssl.SSLContext | None = None, login: Login = NO_LOGIN
+) -> list[Server]:
+    """Probe all members: read their zxids, have each sync with the leader, and read the zxids again."""
+    servers = [Server(member=member, tls=tls, login=login) for member in members]
+    for question in (_probe_four_letter_words, _probe_session):
+        async with trio.open_nursery() as nursery:
+            for server in servers:
+                nursery.start_soon(question, server)
+    return servers
+
+
+async def _probe_four_letter_words(server: Server) -> None:
+    address = server.member.client
+    await trio.lowlevel.checkpoint()
+    if address is None:
+        server.silent = "has no known client port"
+        return
+    problems = ["rejects the TLS handshake; if it requires a client certificate, pass --tls-certificate"]
+    ask = partial(query_four_letter_word, address, tls=server.tls, on_tls_problem=problems.append)
+    parse_four_letter_responses(server, await ask("srvr"), await ask("mntr"))
+    if server.is_unreachable and address.scheme == "tls" and await _accepts_connections(address):
+        server.silent = f"is up, but {problems[-1]}" if problems[1:] else problems[0]
+
+
+async def _accepts_connections(address: Address) -> bool:
+    """Return whether ``address`` accepts TCP connections. A server that rejects TLS is up and must not be started
+    twice.
+    """
+    with trio.move_on_after(QUERY_TIMEOUT_S):
+        await trio.lowlevel.checkpoint()
+        try:
+            stream = await trio.open_tcp_stream(address.host, address.port)
+        except OSError:
+            return False
+        await stream.aclose()
+        return True
+    return False
+
+
+def parse_four_letter_responses(server: Server, srvr: str | None, mntr: str | None) -> None:
+    """Fill in ``server`` from the responses to ``srvr`` and ``mntr``; ZooKeeper disables ``mntr`` by default."""
+    if srvr is None:
+        server.silent = NO_ANSWER
+        return
+    said = read_srvr(srvr)
+    if said.version is None or not said.role:
+        server.silent = "does not serve" if "not currently serving" in srvr else f"answers srvr with {srvr[:80]!r}"
+        return
+    server.kind = "trioquorum" if said.build else "ZooKeeper"
+    server.version, server.role, server.zxid = said.version, said.role, said.zxid
+    server.synced = read_mntr(mntr or "").get("synced_followers")
+
+
+async def _probe_session(server: Server) -> None:
+    """Open a session and call ``sync``, which waits for the leader, to check that the server is in sync."""
+    address = server.member.client
+    await trio.lowlevel.checkpoint()
+    if address is None or server.silent:
+        return
+    try:
+        with trio.fail_after(SESSION_PROBE_TIMEOUT_S):
+            async with server.session(server.login) as client:
+                await client.sync("/")
+                if server.version >= _HAS_CONFIG:
+                    server.config, _ = await client.get_config()
+    except* (TrioquorumError, trio.TooSlowError) as group:
+        error = first_cause(group)
+        server.refused = "timed out waiting for a response" if isinstance(error, trio.TooSlowError) else str(error)
+        if isinstance(error, RequestFailed) and error.code in (Code.SESSIONCLOSEDREQUIRESASLAUTH, Code.AUTHFAILED):
+            server.refused = LOGIN_REQUIRED if server.login == NO_LOGIN else "it rejects the login in --auth-file"
+    again = Server(member=server.member)
+    parse_four_letter_responses(again, await query_four_letter_word(address, "srvr", tls=server.tls), None)
+    server.caught_up = again.zxid
+
+
+# Inspecting each server's ``zoo.cfg`` and, if it is on this machine, its data
+
+PENDING: Final = ".dynamic.next"
+"""The suffix of the file in which ZooKeeper stores an uncommitted configuration."""
+
+_FIPS: Final = "fips-mode"
+
+
+class File(msgspec.Struct, kw_only=True):
+    """One server's ``zoo.cfg``. ``my_id``, ``holds`` and ``data_needs`` are known only if its data is on this machine.
+
+    ``refused`` is the reason why trioquorum would not start from the file or the data. ``certificates`` are the reasons
+    why others would reject its certificates. ``fips`` is the file's ``fips-mode``.
+    """
+
+    path: Path
+    config: ServerConfig
+    warnings: list[str]
+    my_id: int | None = None
+    holds: Counts | None = None
+    data_needs: needs.DataRequirements | None = None
+    refused: str = ""
+    certificates: list[str] = []
+    pending: bool = False
+    fips: bool | None = None
+
+
+async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
+    """Read a ``zoo.cfg`` and, if it is on this machine, its data directory. Nothing is modified.
+
+    Raises:
+        ConfigError: trioquorum cannot use the file, or the file lists no ensemble.
+    """
+    await trio.lowlevel.checkpoint()
+    entries = read_entries(path, overrides, [])
+    peers = parse_servers(entries, path)
+    if not peers:
+        raise ConfigError(
+            f"{path}: lists no servers; to migrate a standalone server, stop it and start its replacement"
+        )
+    data = entries.get("dataDir")
+    my_id = None if data is None or not Path(data.value).is_dir() else read_my_id(Path(data.value))
+    config, warnings = load_zoo_cfg(path, overrides, my_id=peers[0].id if my_id is None else my_id)
+    fips = entries.get(_FIPS)
+    found = File(
+        path=path,
+        config=config,
+        warnings=warnings,
+        my_id=my_id,
+        pending=path.with_name(f"{path.name}{PENDING}").exists(),
+        fips=None if fips is None else fips.value.lower() == "true",
+    )
+    if my_id is not None:
+        try:
+            tree = (await load_directory(config.data_dir, config.data_log_dir)).tree
+            found.holds, found.data_needs = compute_counts(tree), needs.DataRequirements.from_tree(tree)
+        except (StorageError, OSError) as error:
+            found.refused = str(error)
+        # Checked only for local servers: on another machine the same path may hold a different certificate.
+        found.refused = "; ".join(filter(None, (found.refused, *unusable_files(config))))
+        for each in await inspect_certificates(config, wall_clock_ms() / 1000):
+            (found.certificates if each.already else found.warnings).append(each.text)
+    return found
+
+
+def list_members(files: Sequence[File]) -> list[Member]:
+    """Return the members to probe, as listed in the first file.
+
+    A member without a client address in that list gets the address from its own file, if given, or else the client port
+    of the first file. If several members get the same address, it is kept only for one whose own file has it.
+    """
+    config = files[0].config
+    own = {each.my_id: each.config.client_addresses for each in reversed(files) if each.my_id is not None}
+    found = []
+    for spec in config.peers:
+        clients = [each for each in (spec.client, spec.secure_client) if each is not None]
+        guessed = [structs.replace(each, host=spec.quorum.host) for each in config.client_addresses]
+        address = choose_address(clients or own.get(spec.id, guessed), spec.quorum.host)
+        found.append(Member(id=spec.id, host=spec.quorum.host, client=address, votes=spec.role == "participant"))
+    shared = shared_addresses(each.client for each in found)
+    return [structs.replace(it, client=None) if it.client in shared and it.id not in own else it for it in found]
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """The needs of a live ensemble's data, and the behaviour of one of its servers."""
+
+    data: needs.DataRequirements
+    behaviour: needs.Behaviour
+
+    def problems(self, files: Sequence[File], to: Kind) -> list[str]:
+        """Return the reasons why servers of kind ``to`` with these files would lock clients out or let others in."""
+        return self._mismatches(files) if to == "trioquorum" else []
+
+    def remarks(self, files: Sequence[File], to: Kind) -> list[str]:
+        """Return the warnings. On the way back mismatches are only warnings: ZooKeeper may have options elsewhere."""
+        found = [line for file in files for line in needs.data_warnings(self.data, file.config)]
+        if to == "ZooKeeper":
+            found += [*self._mismatches(files), *needs.jvm_options_needed(self.data)]
+        return list(dict.fromkeys(found))
+
+    def _mismatches(self, files: Sequence[File]) -> list[str]:
+        return [
+            f"{file.path}: {line}"
+            for file in files
+            for line in (
+                *needs.unmet_requirements(self.data, file.config),
+                *needs.changed_behaviour(self.behaviour, file.config),
+            )
+        ]
+
+
+async def survey(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Survey | None:
+    """Survey the ensemble, preferably on a server that is still to be replaced; ``None`` if no server is serving.
+
+    The data directory of a serving member is the better source, since ACLs hide nothing in it.
+    """
+    serving = sorted((each for each in servers if not each.silent), key=lambda each: (each.kind == to, each.refused))
+    if not serving:
+        return None
+    server, ids = serving[0], {each.member.id for each in serving}
+    data = next((file.data_needs for file in files if file.data_needs is not None and file.my_id in ids), None)
+    if data is None:
+        data = await needs.survey_tree(server.session(server.login))
+    behaviour = needs.Behaviour()
+    # A certificate that is needed for the handshake is a login too.
+    if server.tls is None or (server.member.client is not None and server.member.client.scheme != "tls"):
+        behaviour = await needs.probe_anonymously(server.session(NO_LOGIN), data)
+    if server.login.sasl is not None and not server.refused:
+        user, password = server.login.sasl
+        behaviour = structs.replace(behaviour, sasl_login=(user, Secret(password)))
+    return Survey(data, behaviour)
+
+
+OLDEST_SUPPORTED: Final = (3, 4, 0)
+_CONTAINERS_SINCE: Final = (3, 5, 0)
+NEWEST_TESTED: Final = (3, 9)
+
+
+def in_the_way(servers: Sequence[Server], ensemble: QuorumConfig, files: Iterable[File], to: Kind) -> list[str]:
+    """Return the reasons why no server can be replaced now; empty if one can."""
+    files = list(files)
+    return [
+        *_not_serving(servers),
+        *_not_in_sync(servers, can_log_in=not _uses_kerberos(files)),
+        *_memberships(servers, files),
+        *incompatibilities(servers, files, to),
+        *_quorum(servers, ensemble, to),
+    ]
+
+
+def incompatibilities(servers: Sequence[Server], files: Sequence[File], to: Kind) -> list[str]:
+    """Return the reasons why a server of kind ``to`` would be incompatible with this ensemble, even a healthy one."""
+    return [
+        *_versions(servers, files, to),
+        *_links(files),
+        *_stale_server_list(servers, files),
+        *(f"{each.path}: {each.refused}" for each in files if each.refused and to == "trioquorum"),
+        *(line for each in files for line in each.certificates if to == "trioquorum"),
+    ]
+
+
+def _name(server: Server) -> str:
+    return f"server {server.member.id}"
+
+
+def _not_serving(servers: Sequence[Server]) -> Iterator[str]:
+    yield from (f"{_name(each)} {each.silent}" for each in servers if each.silent)
+    leaders = [_name(each) for each in servers if each.role == "leader"]
+    if len(leaders) != 1:
+        yield f"{' and '.join(leaders)} lead" if leaders else "nobody leads"
+
+
+def _uses_kerberos(files: Sequence[File]) -> bool:
+    """Return whether clients log in by Kerberos, which this command cannot do."""
+    return any(file.config.auth.kerberos_keytab for file in files)
+
+
+def _not_in_sync(servers: Sequence[Server], *, can_log_in: bool) -> Iterator[str]:
+    leader = next((each for each in servers if each.role == "leader"), None)
+    for each in servers:
+        if each.refused and (can_log_in or each.refused != LOGIN_REQUIRED):
+            yield f"{_name(each)} cannot sync a client with its leader: {each.refused}"
+        elif leader is not None and not each.silent and each.caught_up < leader.zxid:
+            yield f"{_name(each)} is behind: it is at {each.caught_up:#x}, the leader was at {leader.zxid:#x} before"
+    if leader is not None and leader.synced is not None:
+        others = sum(each.member.votes for each in servers) - 1
+        if leader.synced < others:
+            yield f"{_name(leader)} leads, and has {leader.synced} followers in sync, not {others}"
+
+
+def reason_to_keep(server: Server, servers: Sequence[Server], ensemble: QuorumConfig) -> str:
+    """Return why the unreachable ``server`` must not be stopped, or an empty string if the quorum does not need it."""
+    if not server.member.votes:
+        return ""
+    voters = [each for each in servers if each.member.votes]
+    up = {each.member.id for each in voters if each.role in ("leader", "follower")}
+    leaders = [each for each in voters if each.role == "leader"]
+    if len(leaders) != 1 or not has_quorum(ensemble, up, set()):
+        return (
+            f"{_name(server)} {NO_ANSWER}, and the quorum may need it: the servers that answer are not a leader with "
+            "a quorum. Start it if it is stopped; otherwise run this command where its client port is reachable"
+        )
+    silent = judge_silent_voters(silent=len(voters) - len(up), followers=len(up) - 1, synced=leaders[0].synced)
+    return (
+        f"{_name(server)} is unreachable from here, but its leader reports it in sync" if silent is Liveness.UP else ""
+    )
+
+
+def _stale_server_list(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
+    """Yield a reason if the ensemble has other voters than the first file, by which quorums are counted here."""
+    for text in {each.config for each in servers if each.config}:
+        with suppress(ConfigError):
+            if files and not (live := parse_config(text)).has_same_quorums(files[0].config.quorum_config()):
+                yield f"{files[0].path} has other voters than the running ensemble, {sorted(live.voters)}; update it"
+                return
+
+
+def _memberships(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
+    described: dict[str, list[str]] = {}
+    for each in servers:
+        if each.config is not None:
+            described.setdefault("\n".join(sorted(each.config.split())), []).append(_name(each))
+    if len(described) > 1:
+        yield f"{'; '.join(' and '.join(names) for names in described.values())} have different lists of members"
+    yield from (f"{each.path}: a reconfiguration is not finished" for each in files if each.pending)
+
+
+def _versions(servers: Sequence[Server], files: Sequence[File], to: Kind) -> Iterator[str]:
+    theirs = [each for each in servers if each.kind == "ZooKeeper"]
+    for each in theirs:
+        if each.version < OLDEST_SUPPORTED:
+            yield f"{_name(each)} runs {each.runs}; upgrade it to 3.8 first"
+    oldest = min(theirs, key=lambda each: each.version, default=None)
+    if oldest is not None and OLDEST_SUPPORTED <= oldest.version < _CONTAINERS_SINCE:
+        for file in files:
+            if file.holds is not None and (file.holds.containers or file.holds.ttls):
+                yield (
+                    f"{_name(oldest)} runs {oldest.runs}, which cannot load container or TTL znodes, "
+                    f"and {file.config.data_dir} has {file.holds.containers + file.holds.ttls}; delete them, or "
+                    "upgrade it first"
+                )
+    if to == "trioquorum" and any(file.config.peer_sasl is not None and file.fips is not False for file in files):
+        for each in theirs:
+            if each.version >= (3, 9, 4):
+                yield f"{_name(each)} runs {each.runs}, which refuses DIGEST-MD5; set fips-mode=false on it first"
+
+
+def _links(files: Sequence[File]) -> Iterator[str]:
+    """Yield each mismatch between one server's outbound TLS or SASL settings and another's inbound settings."""
+    for caller in files:
+        calls, proves = caller.config.peer_tls, caller.config.peer_sasl
+        for called in files:
+            takes, asks = called.config.peer_tls, called.config.peer_sasl
+            if caller is called:
+                continue
+            if calls is not None and calls.dials and takes is None:
+                yield f"{caller.path} connects with TLS (sslQuorum), which {called.path} does not accept"
+            if not (calls is not None and calls.dials) and takes is not None and not takes.port_unification:
+                yield f"{caller.path} connects without TLS, but {called.path} requires it (portUnification)"
+            if asks is not None and asks.required and not (proves is not None and proves.proves):
+                yield f"{called.path} requires SASL from peers, which {caller.path} does not enable"
+
+
+def _quorum(servers: Sequence[Server], ensemble: QuorumConfig, to: Kind) -> Iterator[str]:
+    everybody = {each.member.id for each in servers}
+    for each in servers:
+        if each.kind not in (None, to) and not ensemble.contains_quorum(everybody - {each.member.id}):
+            yield f"without {_name(each)} there is no quorum, so writes would wait until it is back; add a server first"
+
+
+def remarks(servers: Sequence[Server], files: Iterable[File]) -> list[str]:
+    """Return the warnings that do not block the migration."""
+    files = list(files)
+    found = [line for file in files for line in file.warnings]
+    found += _unverified_host_names(servers, files)
+    if _uses_kerberos(files) and any(each.refused == LOGIN_REQUIRED for each in servers):
+        found.append("the servers require Kerberos, so their zxids are compared without a sync, and members not at all")
+    for version in sorted({each.version for each in servers if each.kind == "ZooKeeper"}):
+        name = f"ZooKeeper {'.'.join(map(str, version))}"
+        if version < (3, 8, 5) or (3, 9, 0) <= version < (3, 9, 2):
+            found.append(
+                f"{name} acknowledges a new leader's history before it is on its disk: upgrade it first if all servers "
+                "can lose power together"
+            )
+        if version[:2] > NEWEST_TESTED:
+            found.append(f"{name} is newer than any that this version was tested with")
+    return found
+
+
+def _unverified_host_names(servers: Sequence[Server], files: Sequence[File]) -> Iterator[str]:
+    """Warn about host name verification, which ZooKeeper 3.9 skips, if the certificates cannot be inspected locally."""
+    ignored = any(each.kind == "ZooKeeper" and each.version >= (3, 9, 0) for each in servers)
+    for each in files:
+        tls = each.config.peer_tls
+        if ignored and tls is not None and tls.hostname_verification and each.my_id is None and each.fips is not False:
+            yield (
+                f"{each.path}: ZooKeeper 3.9 ignores for which hosts servers' certificates are, unlike trioquorum. If "
+                "they are for others, set ssl.quorum.hostnameVerification=false first; run this on each server to see"
+            )
+
+
+def replacement_order(servers: Iterable[Server], to: Kind) -> list[Server]:
+    """Return the servers still to be replaced, in order: unreachable ones, observers, followers by id, the leader."""
+    left = [each for each in servers if each.kind != to]
+    return sorted(
+        left, key=lambda each: (not each.is_unreachable, each.role == "leader", each.member.votes, each.member.id)
+    )
