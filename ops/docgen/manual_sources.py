@@ -25,16 +25,16 @@ PATTERNS: Final = (
     "ops/*.md",
     "ops/docs/**/*.md",
     "bench/README.md",
-    "bench/results/*.md",
+    "bench/results/**/*.md",
     "CHANGELOG.md",
     "SECURITY.md",
 )
 CONTENTS_PAGES: Final = ("index.md", "README.md")
 API_PAGE: Final = "python-api.md"
 
-CODE_BLOCK: Final = re.compile(r"(^```.*?^```$)", re.DOTALL | re.MULTILINE)
+CODE_BLOCK: Final = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
 RELATIVE_LINK: Final = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
-CONTENTS_ENTRY: Final = re.compile(r"^[-|] \[([^\]]+)\]\(([^)#]+\.md)\)", re.MULTILINE)
+CONTENTS_ENTRY: Final = re.compile(r"^[-|] \[[^\]]+\]\(([^)#]+\.md)\)", re.MULTILINE)
 
 INTERNAL_MEMBERS: Final = "through, shared_session, lead, rise"
 """Methods without a leading underscore that only other modules of the package call."""
@@ -88,7 +88,7 @@ def _relink(page: str, target: Path) -> str:
 def _navigation(text: str, *, captions: bool) -> Iterator[str]:
     """Yield a table of contents for each section, from the links that begin its list items and table rows."""
     for section in text.split("\n## "):
-        if entries := [f"{title} <{page}>" for title, page in CONTENTS_ENTRY.findall(section)]:
+        if entries := CONTENTS_ENTRY.findall(section):
             yield _toctree(entries, caption=section.partition("\n")[0] if captions else "")
 
 

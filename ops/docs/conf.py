@@ -6,6 +6,7 @@ project = html_title = "trioquorum"
 release = __version__
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 
+myst_enable_extensions = ["alert"]  # GitHub's "> [!WARNING]" boxes.
 myst_heading_anchors = 4
 highlight_language = "none"
 default_role = "literal"

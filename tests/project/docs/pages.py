@@ -22,8 +22,9 @@ def read(page):
 
 
 def all_blocks(page):
-    """Return the language and the text of each fenced block."""
-    return re.findall(r"^```(\w*)\n(.*?)^```", read(page), re.DOTALL | re.MULTILINE)
+    """Return the language and the text of each fenced block. A block may be indented, as in a numbered step."""
+    found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```", read(page), re.DOTALL | re.MULTILINE)
+    return [(language, re.sub(f"(?m)^{indent}", "", text)) for indent, language, text in found]
 
 
 def blocks(page, language):

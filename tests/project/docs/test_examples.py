@@ -26,7 +26,7 @@ PROGRAMS = {
 
 @pytest.mark.parametrize("page", PAGES)
 def test_no_block_escapes_the_tests(page):
-    """A block in another spelling, such as ``py``, ``bash`` or an indented fence, would be neither run nor parsed."""
+    """A block in another spelling, such as ``py`` or ``bash``, or in a quotation, would be neither run nor parsed."""
     found = all_blocks(page)
     assert {language for language, _ in found} <= {"python", "console", "sh", "toml", "yaml", "nginx", "text", ""}
     assert read(page).count("```") == 2 * len(found)
