@@ -2,10 +2,15 @@
 
 A busy machine can fail a test that waits for sockets, threads or processes. It cannot fail a test on the mock clock, so
 a test that created a ``MockClock`` is never retried, even in a module that is marked as a whole.
+
+A retry can also hide a race in the product. Each test that passed only on its retry is therefore printed as
+``RETRIED``, and appended with its first error to the file that ``TRIOQUORUM_RETRIED`` names, for CI's summary.
 """
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from trio.testing import MockClock
@@ -54,6 +59,7 @@ class Retry:
     def __init__(self, config):
         self._config = config
         self._retryable = {}
+        self._errors = {}
 
     def pytest_collectreport(self, report):
         if report.failed:
@@ -64,6 +70,8 @@ class Retry:
             # The report of a crashed xdist worker lacks the attribute.
             retryable = getattr(report, "retryable", False)
             self._retryable[report.nodeid] = retryable and self._retryable.get(report.nodeid, True)
+            crash = getattr(report.longrepr, "reprcrash", None)
+            self._errors.setdefault(report.nodeid, crash.message.partition("\n")[0] if crash else "no error message")
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self, session):
@@ -90,4 +98,7 @@ class Retry:
         for nodeid in self._retryable:
             write(f"RETRIED {nodeid}")
         write("all retried tests passed" if passed else "a retried test failed again")
+        if passed and (summary := os.environ.get("TRIOQUORUM_RETRIED")):
+            with Path(summary).open("a", encoding="utf-8") as file:
+                file.writelines(f"{nodeid}: {error}\n" for nodeid, error in self._errors.items())
         return passed

@@ -52,10 +52,12 @@ def run(tmp_path):
     (tmp_path / "pytest.ini").write_text(CONFIG)
     (tmp_path / "conftest.py").write_text(PLUGINS)
     (tmp_path / "runs").touch()
+    (tmp_path / "retried").touch()
 
     def run_pytest(source, *options, ci=""):
         (tmp_path / "test_it.py").write_text(source)
         environment = os.environ | {"PYTHONPATH": str(ROOT), "CI": ci, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        environment["TRIOQUORUM_RETRIED"] = str(tmp_path / "retried")
         plugins = ["-p", "trio", "-p", "randomly", "-p", "xdist"]
         command = [sys.executable, "-m", "pytest", "-ra", *plugins, *options]
         return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
@@ -100,6 +102,8 @@ def test_only_realtime_tests_are_retried_once(run, tmp_path, mark, head, failure
     result = run(FLAKY.format(mark=mark, head=head, failures=failures), "--again", *options)
     assert (len((tmp_path / "runs").read_text()), result.returncode) == (runs, exit_code), result.stdout
     assert ("RETRIED test_it.py::test_it" in result.stdout) == (runs == 2)
+    listed = (tmp_path / "retried").read_text()
+    assert listed == ("test_it.py::test_it: AssertionError: assert 1 > 1\n" if exit_code == 0 else "")
 
 
 SKIPS = """
