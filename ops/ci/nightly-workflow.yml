@@ -1,4 +1,4 @@
-# GitHub Actions workflow: runs each campaign of ops/nightly every night, in a job of its own.
+# GitHub Actions workflow: runs the day's slice of ops/nightly every night.
 # GitHub runs it once it is moved to .github/workflows/nightly.yml; see ops/docs/contributing.md.
 name: nightly
 
@@ -11,29 +11,26 @@ permissions:
   contents: read
 
 jobs:
-  campaign:
-    name: ${{ matrix.campaign }}
+  nightly:
     runs-on: ubuntu-latest
     container:
       image: debian:12
       # The fault tests create network namespaces, and the container campaign creates control groups.
       options: --privileged --init --cgroupns host
-    timeout-minutes: 350
-    strategy:
-      fail-fast: false
-      matrix:
-        campaign: [lint, seeds, schedules, tests, mutation, upstream, zookeeper-3.10, soak, containers]
+    timeout-minutes: 150
     steps:
       - run: apt-get update -qq && apt-get install -y -qq git ca-certificates
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # The upgrade tests run earlier commits.
       - run: git config --global --add safe.directory "$PWD"
-      - uses: mamba-org/setup-micromamba@v2 # for ops/ci/newest and the container campaign
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/install
-      - run: ops/nightly ${{ matrix.campaign }}
+      - run: ops/nightly
       - if: always()
         uses: actions/upload-artifact@v6
         with:
-          name: nightly-${{ matrix.campaign }}
+          name: nightly
           path: build/nightly

@@ -1,4 +1,4 @@
-# GitHub Actions workflow: builds and tests the wheels, and publishes them to PyPI for a tag made by ops/packaging/release.
+# GitHub Actions workflow: runs CI, builds and tests the wheels, and publishes them to PyPI for a release tag.
 # GitHub runs it once it is moved to .github/workflows/release.yml; see ops/docs/contributing.md.
 name: release
 
@@ -11,6 +11,9 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
   pure:
     name: source distribution and pure wheel
     runs-on: ubuntu-latest
@@ -78,7 +81,7 @@ jobs:
 
   publish:
     if: github.ref_type == 'tag'
-    needs: [test-pure, compiled]
+    needs: [ci, test-pure, compiled]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:

@@ -1,6 +1,5 @@
-"""``ops/nightly`` resumes where it stopped, and its workflow schedules every campaign."""
+"""``ops/nightly`` resumes where it stopped."""
 
-import re
 import subprocess
 from pathlib import Path
 
@@ -26,8 +25,3 @@ def test_second_run_repeats_only_failed_and_interrupted_steps(tmp_path):
     assert run() == (1, ["two", "more"])
     (tmp_path / "fixed").touch()
     assert run() == (0, ["two"])
-
-
-def test_workflow_schedules_every_campaign():
-    campaigns = re.search(r"set -- (.*)", (OPS / "nightly").read_text())[1].split()
-    assert re.search(r"campaign: \[(.*)\]", (OPS / "nightly-workflow.yml").read_text())[1].split(", ") == campaigns

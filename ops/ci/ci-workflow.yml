@@ -1,0 +1,30 @@
+# GitHub Actions workflow: runs .ci/run on every push and pull request. The release workflow calls it too.
+# GitHub runs it once it is moved to .github/workflows/ci.yml; see ops/docs/contributing.md.
+name: ci
+
+on:
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-latest
+    container:
+      image: debian:12
+      options: --privileged --init # The fault tests create network namespaces and mount small disks.
+    timeout-minutes: 60
+    steps:
+      - run: apt-get update -qq && apt-get install -y -qq git ca-certificates
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # The upgrade tests run earlier commits.
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run
