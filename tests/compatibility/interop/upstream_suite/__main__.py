@@ -33,7 +33,7 @@ def select(arguments):
 
 def default_directory(selected):
     """Return the directory for this selection and these sources; empty it if it holds a finished run."""
-    root, digest = building.HERE.parents[2], hashlib.sha256(repr(selected).encode())
+    root, digest = building.HERE.parents[3], hashlib.sha256(repr(selected).encode())
     for path in (*sorted(root.glob("trioquorum/**/*.py")), *building.SOURCES, building.HERE / "excluded.txt"):
         digest.update(path.read_bytes())
     out = building.BUILD / f"results-{digest.hexdigest()[:12]}"

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-BUILD = HERE.parents[2] / "build/upstream-suite"
+BUILD = HERE.parents[3] / "build/upstream-suite"
 SOURCES = sorted(HERE.glob("src/**/*.java"))
 JVM = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", f"-Dlogback.configurationFile={HERE}/logback.xml"]
 
