@@ -25,7 +25,7 @@ from trioquorum.admin.feed import (
     AskTrace,
     Dropped,
     EventFrame,
-    History,
+    HistoryFrame,
     Past,
     Problem,
     RecordedFrame,
@@ -87,7 +87,7 @@ async def test_history_keeps_session_events_only_while_subscribed(tmp_path: Path
             assert facts(await frames(page)) == [CREATED]
             await page.send_message(encode(AskHistory()))
             (history,) = await frames(page)
-            assert isinstance(history, History)
+            assert isinstance(history, HistoryFrame)
             assert (history.last, history.complete, history.samples) == (True, True, [])
             assert facts(map(convert_frame, history.events)) == [VOTE, CREATED]
             await page.send_message(encode(AskHistory()))
@@ -296,7 +296,7 @@ async def test_samples_are_collected_without_subscribers(tmp_path: Path, autojum
         nursery.start_soon(scene.admin.sampler.run)
         await trio.sleep(700.5)
         parts = [convert_frame(msgspec.msgpack.decode(part)) for part in scene.admin.hub.history(0)]
-        samples = [sample for part in parts if isinstance(part, History) for sample in part.samples]
+        samples = [sample for part in parts if isinstance(part, HistoryFrame) for sample in part.samples]
         assert 595 <= len(samples) <= 601  # One a second, for ten minutes.
         nursery.cancel_scope.cancel()
 

@@ -4,7 +4,7 @@ import trio
 
 from trioquorum.client import connect, recipes
 from trioquorum.client.servers import Server, parse_hosts
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.wire.records import Op
 
 
@@ -13,7 +13,7 @@ def heartbeat_ops(*hosts):
     ops = {}
 
     async def hold(host):
-        record = History().session(host)
+        record = ClientHistory().session(host)
         async with (
             connect(Server(*parse_hosts(host)[0]), session_timeout_ms=4000, observer=record) as client,
             recipes.Lock(client, f"/lease{client.session}").held(),

@@ -14,7 +14,7 @@ from trioquorum.errors import Code
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import check_history, order, replies, sessions, trees
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
 from trioquorum.simulator.workloads import Bank, Ephemerals, Readers, Register, Watching, Workload
 from trioquorum.simulator.workloads.register import ACCOUNTS
 from trioquorum.tree.apply import apply_txn
@@ -60,7 +60,7 @@ class Story:
     def __init__(self) -> None:
         self.txns: list[tuple[int, Txn]] = []
         self.now = 0.0
-        self.history = History(clock=lambda: self.now)
+        self.history = ClientHistory(clock=lambda: self.now)
         self.records: dict[int, SessionRecord] = {}
         self._xids: dict[int, int] = {}
 
@@ -625,7 +625,7 @@ def bank() -> Story:
 class NoScene:
     def __init__(self) -> None:
         self.rng = random.Random(0)
-        self.history = History(lambda: 0.0)
+        self.history = ClientHistory(lambda: 0.0)
         self.pause_s = 1.0
         self.over = True
 
@@ -713,7 +713,7 @@ def test_detects_watcher_called_twice() -> None:
 
 
 def test_history_size_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    history = History(clock=lambda: 0.0)
+    history = ClientHistory(clock=lambda: 0.0)
     monkeypatch.setattr("trioquorum.simulator.history.CALLS_MAX", 10_001)
     assert not history.full
     history.calls = 1

@@ -14,7 +14,7 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.events import Event, ReadOnlyBegan, StateChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import liveness
-from trioquorum.simulator.history import Call, History, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, StateChange
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.tree.watches import WATCHES_PER_SLICE
 from trioquorum.wire.client import frame
@@ -27,7 +27,7 @@ class Told:
 
     def __init__(self, *, answered_at: float | None, lost_at: float = 60.0) -> None:
         self.now = 0.0
-        self.history = History(lambda: self.now)
+        self.history = ClientHistory(lambda: self.now)
         record = self.history.session("a")
         record.seen.append(StateChange(State.CONNECTED, 1, 0.0))
         call = Call("a", 7, 1, Op.SYNC, b"", False, 2, 10.0)

@@ -9,7 +9,7 @@ from trioquorum.events import MembershipChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.simulation import Run, Trace, simulate
 from trioquorum.simulator.workloads import Reconfig
 from trioquorum.testing import seeded
@@ -47,7 +47,7 @@ def test_workload_covers_successful_and_rejected_reconfigs() -> None:
 
 
 class NoScene:
-    history = History(lambda: 0.0)
+    history = ClientHistory(lambda: 0.0)
     rng = random.Random(1)
     over = True
 

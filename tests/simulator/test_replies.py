@@ -3,7 +3,7 @@
 import pytest
 
 from trioquorum.errors import Code
-from trioquorum.simulator.checkers.replies import Refusal, predict_refusal
+from trioquorum.simulator.checkers.replies import FailedOperation, predict_refusal
 from trioquorum.simulator.checkers.requests import Part
 from trioquorum.simulator.model import Model, Znode
 from trioquorum.wire.records import Acl, CreateFlag, Op, Perm
@@ -32,22 +32,25 @@ def create(path: str, flags: int = 0) -> Part:
     ("parts", "expected"),
     [
         ([create("/new")], None),
-        ([create("/a")], Refusal(0, Code.NODEEXISTS)),
-        ([create("/no/way")], Refusal(0, Code.NONODE)),
-        ([create("/owned/x")], Refusal(0, Code.NOCHILDRENFOREPHEMERALS)),
-        ([create("/shut/x")], Refusal(0, Code.NOAUTH)),
-        ([create("/a/x", CreateFlag.PERSISTENT_SEQUENTIAL), create("/a/x0000000001")], Refusal(1, Code.NODEEXISTS)),
-        ([Part(Op.DELETE, "/a")], Refusal(0, Code.NOTEMPTY)),
+        ([create("/a")], FailedOperation(0, Code.NODEEXISTS)),
+        ([create("/no/way")], FailedOperation(0, Code.NONODE)),
+        ([create("/owned/x")], FailedOperation(0, Code.NOCHILDRENFOREPHEMERALS)),
+        ([create("/shut/x")], FailedOperation(0, Code.NOAUTH)),
+        (
+            [create("/a/x", CreateFlag.PERSISTENT_SEQUENTIAL), create("/a/x0000000001")],
+            FailedOperation(1, Code.NODEEXISTS),
+        ),
+        ([Part(Op.DELETE, "/a")], FailedOperation(0, Code.NOTEMPTY)),
         ([Part(Op.DELETE, "/a/b"), Part(Op.DELETE, "/a", version=3)], None),
-        ([Part(Op.DELETE, "/a/b"), Part(Op.SET_DATA, "/a/b", b"")], Refusal(1, Code.NONODE)),
-        ([Part(Op.SET_DATA, "/a", b"", 3), Part(Op.SET_DATA, "/a", b"", 3)], Refusal(1, Code.BADVERSION)),
+        ([Part(Op.DELETE, "/a/b"), Part(Op.SET_DATA, "/a/b", b"")], FailedOperation(1, Code.NONODE)),
+        ([Part(Op.SET_DATA, "/a", b"", 3), Part(Op.SET_DATA, "/a", b"", 3)], FailedOperation(1, Code.BADVERSION)),
         ([Part(Op.SET_DATA, "/a", b""), Part(Op.CHECK, "/a", version=4)], None),
-        ([Part(Op.SET_DATA, "/shut", b"")], Refusal(0, Code.NOAUTH)),
+        ([Part(Op.SET_DATA, "/shut", b"")], FailedOperation(0, Code.NOAUTH)),
         ([Part(Op.SET_ACL, "/shut", acl=OPEN)], None),
-        ([Part(Op.SET_ACL, "/a", version=1, acl=OPEN)], Refusal(0, Code.BADVERSION)),
+        ([Part(Op.SET_ACL, "/a", version=1, acl=OPEN)], FailedOperation(0, Code.BADVERSION)),
     ],
 )
-def test_model_predicts_write_errors(parts: list[Part], expected: Refusal | None) -> None:
+def test_model_predicts_write_errors(parts: list[Part], expected: FailedOperation | None) -> None:
     model = tree()
     assert predict_refusal(parts, model) == expected
     assert model.nodes["/a"] == tree().nodes["/a"], "foreseeing changes nothing"

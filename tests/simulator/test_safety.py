@@ -27,7 +27,7 @@ from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import Safety
 from trioquorum.testing.safety.checker import COMMITS_PER_CHECK, Replies, Sessions
-from trioquorum.testing.safety.history import History
+from trioquorum.testing.safety.history import DeliveryChecker
 from trioquorum.testing.safety.terms import Roles
 from trioquorum.wire.client import frame, reply
 from trioquorum.wire.records import Acl, Op
@@ -204,7 +204,7 @@ async def test_detects_digest_mismatch_during_load() -> None:
 
 def delivered(*records: tuple[int, bytes]) -> None:
     """Report the transactions to the checker as delivered, bypassing a database's own checks."""
-    history = History(Sessions().committed)
+    history = DeliveryChecker(Sessions().committed)
     db = SimpleNamespace(
         committed_log=SimpleNamespace(records=lambda: records),
         tree=SimpleNamespace(digest=0, keeps_digest=False),

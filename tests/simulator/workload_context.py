@@ -10,7 +10,7 @@ from trioquorum.client import Client
 from trioquorum.simulator.checkers import check_history
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.convergence import converged_history
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.workloads import Workload
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
@@ -27,7 +27,7 @@ class EnsembleScene:
 
     def __init__(self, ensemble: MemoryEnsemble, network: MemoryNetwork, seed: int, pause_s: float = 0.1) -> None:
         self.rng = random.Random(f"scene/{seed}")
-        self.history = History()
+        self.history = ClientHistory()
         self.pause_s = pause_s
         self.over = False
         self._ensemble = ensemble
@@ -60,7 +60,7 @@ class EnsembleScene:
 
 async def perform(
     kind: type[Workload], seed: int, trouble: Trouble | None = None, *, seconds: float = 30.0
-) -> tuple[History, CommittedHistory]:
+) -> tuple[ClientHistory, CommittedHistory]:
     """Run one workload for ``seconds`` with ``trouble`` in the middle, and run all checks."""
     network = MemoryNetwork()
     async with open_ensemble(network, seed=seed, flush_latency_s=FLUSH_S) as ensemble:

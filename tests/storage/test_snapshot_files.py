@@ -17,7 +17,7 @@ from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.log_writer import DiskSpaceMonitor
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.retention import History, purge
+from trioquorum.storage.retention import HistoryRetention, purge
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.tree.apply import apply_txn
@@ -250,7 +250,7 @@ def aged(*snapshots: int) -> MemoryDisk:
 )
 async def test_purge_honors_history_retention(since_h: int, bytes_max: int, left: str) -> None:
     disk = aged(0, 5, 6, 12)
-    await purge(disk, disk, 1, Heard().events, History(since_h * HOUR_MS, bytes_max))
+    await purge(disk, disk, 1, Heard().events, HistoryRetention(since_h * HOUR_MS, bytes_max))
     assert " ".join(sorted(disk.files)) == left
     await purge(disk, disk, 1, Heard().events)
     assert " ".join(sorted(disk.files)) == "log.7 log.d snapshot.c"

@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from trioquorum import events as kinds
-from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, History, Sample, encode, pack_frames
+from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, HistoryFrame, Sample, encode, pack_frames
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.events import Event
 
@@ -117,7 +117,7 @@ class Hub:
         return True
 
     def history(self, since_seq: int) -> Iterator[bytes]:
-        """Return encoded ``History`` frames from event ``since_seq`` on, as retained at the time of the call."""
+        """Return encoded ``history`` frames from event ``since_seq`` on, as retained at the time of the call."""
         now = trio.current_time()
         self._other_events.forget(now)
         self._samples.forget(now)
@@ -186,7 +186,7 @@ class Ring:
 NO_SEQ: Final = -1
 
 HISTORY_CHUNK_BYTES: Final = 256 << 10
-"""The approximate size of one ``History`` frame."""
+"""The approximate size of one ``HistoryFrame``."""
 
 
 class FeedPolicy(Enum):
@@ -267,16 +267,16 @@ class Page:
 
 
 def _chunks(events: list[RetainedFrame], samples: list[RetainedFrame], *, complete: bool) -> Iterator[bytes]:
-    """Encode events, then samples, into ``History`` frames of about ``HISTORY_CHUNK_BYTES``."""
+    """Encode events, then samples, into ``history`` frames of about ``HISTORY_CHUNK_BYTES``."""
     parts: tuple[list[msgspec.Raw], list[msgspec.Raw]] = ([], [])
     size = 0
     for part, items in zip(parts, (events, samples), strict=True):
         for item in items:
             if size > HISTORY_CHUNK_BYTES:
-                yield encode(History(events=list(parts[0]), samples=list(parts[1]), complete=complete, last=False))
+                yield encode(HistoryFrame(events=list(parts[0]), samples=list(parts[1]), complete=complete, last=False))
                 parts[0].clear()
                 parts[1].clear()
                 size = 0
             part.append(msgspec.Raw(item.data))
             size += len(item.data)
-    yield encode(History(events=list(parts[0]), samples=list(parts[1]), complete=complete, last=True))
+    yield encode(HistoryFrame(events=list(parts[0]), samples=list(parts[1]), complete=complete, last=True))

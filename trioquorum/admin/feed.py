@@ -202,7 +202,7 @@ class Sample(Frame, frozen=True, tag="sample"):
     """Why the peer refuses to vote, lead, follow, write or admit clients now, each with its remedy."""
 
 
-class History(Frame, frozen=True, tag="history"):
+class HistoryFrame(Frame, frozen=True, tag="history"):
     """Part of the response to ``AskHistory``: retained ``event`` and ``sample`` frames, each list oldest first.
 
     ``last`` marks the end of the response. ``complete`` is false if some requested events were already evicted.
@@ -292,7 +292,7 @@ class Clients(Frame, frozen=True, tag="clients"):
     left_out: int
 
 
-AnyFrame = Clients | Snapshot | EventFrame | Sample | History | Past | Tasks | Dropped | Problem | EnsembleState
+AnyFrame = Clients | Snapshot | EventFrame | Sample | HistoryFrame | Past | Tasks | Dropped | Problem | EnsembleState
 
 
 class Ask(msgspec.Struct, frozen=True, kw_only=True, tag_field="ask"):
@@ -303,7 +303,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True, tag_field="ask"):
 
 
 class AskHistory(Ask, frozen=True, tag="history"):
-    """Request the retained events from ``since_seq`` on, and recent samples. Answered by ``History`` frames."""
+    """Request the retained events from ``since_seq`` on, and recent samples. Answered by ``history`` frames."""
 
     since_seq: int = 0
 

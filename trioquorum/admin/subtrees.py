@@ -22,7 +22,7 @@ from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import PeerState
 from trioquorum.bulk import operations
 from trioquorum.bulk.export_format import decode_export, encode_export
-from trioquorum.bulk.preflight import Refusal, check_deletion
+from trioquorum.bulk.preflight import OperationRefused, check_deletion
 from trioquorum.bulk.undo import CurrentZnode, Plan, Step, TargetZnode, execute_plan
 from trioquorum.client import Client, connect
 from trioquorum.client.connector import Connection
@@ -192,7 +192,7 @@ class _Operation:
         return reply
 
     def _describe_failure(self, error: BaseException, request: SubtreeRequest) -> Json:
-        if isinstance(error, Refusal):
+        if isinstance(error, OperationRefused):
             return {"error": error.reason}
         if isinstance(error, ConnectFailed):
             return {"error": "this peer is not serving clients; try again when it has a quorum"}
@@ -244,7 +244,7 @@ class _Operation:
         if request.go:
             if plan.failed and not request.partial:
                 path = next(iter(plan.failed))
-                raise Refusal(plan.failed[path], path, f"{path}: {plan.left[path]}; nothing was changed")
+                raise OperationRefused(plan.failed[path], path, f"{path}: {plan.left[path]}; nothing was changed")
             await execute_plan(client, plan, on_applied=lambda steps: self._count_written(len(_visible(steps))))
         return _describe(plan)
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from trioquorum.bulk import preflight
 from trioquorum.bulk.export_format import parse_acl_entry
-from trioquorum.bulk.preflight import Refusal, exists
+from trioquorum.bulk.preflight import OperationRefused, exists
 from trioquorum.bulk.undo import (
     SYSTEM,
     Caller,
@@ -101,10 +101,10 @@ async def read_for_export(
         raise ConfigError(f"{top} is ephemeral: it belongs to a session")
     for path, node in found.items():
         if is_masked(node.acl) and not node.stat.ephemeral_owner:
-            raise Refusal(Code.NOAUTH, path, f"{path}: {_HIDDEN_ACL}")
+            raise OperationRefused(Code.NOAUTH, path, f"{path}: {_HIDDEN_ACL}")
         if node.is_unfinished:
             reason = f"{path} has the temporary ACL of an interrupted undo, import or copy; repeat that first"
-            raise Refusal(Code.BADVERSION, path, reason)
+            raise OperationRefused(Code.BADVERSION, path, reason)
     return found
 
 
@@ -268,7 +268,7 @@ async def plan_copy(
         there, original = found.get(target), originals[source]
         # The last step of a move deletes the top of the original, after the mark was removed.
         if not (move and there and len(originals) == 1 and (there.data, there.acl) == (original.data, original.acl)):
-            raise Refusal(Code.NODEEXISTS, target, f"{target} exists already; choose a different path")
+            raise OperationRefused(Code.NODEEXISTS, target, f"{target} exists already; choose a different path")
         plan = Plan(steps=deletes, left={})
         await preflight.check_permissions(client, caller, deletes, originals)
         return plan
@@ -295,7 +295,7 @@ async def plan_acl(client: Client, caller: Caller, top: str, acl: list[Acl], *, 
 
 
 async def _require_parent(client: Client, parent: str) -> None:
-    """Verify that ``parent`` exists and can have children. Raise ``Refusal`` otherwise."""
+    """Verify that ``parent`` exists and can have children. Raise ``OperationRefused`` otherwise."""
     try:
         stat = await client.exists(parent)
     except RequestFailed as error:
@@ -304,9 +304,11 @@ async def _require_parent(client: Client, parent: str) -> None:
         return
     if stat is None:
         name = f"{client.chroot} (the chroot)" if client.chroot and parent == ROOT else parent
-        raise Refusal(Code.NONODE, parent, f"there is no znode {name}; create it first")
+        raise OperationRefused(Code.NONODE, parent, f"there is no znode {name}; create it first")
     if stat.ephemeral_owner:
-        raise Refusal(Code.NOCHILDRENFOREPHEMERALS, parent, f"{parent} is ephemeral; choose a persistent parent")
+        raise OperationRefused(
+            Code.NOCHILDRENFOREPHEMERALS, parent, f"{parent} is ephemeral; choose a persistent parent"
+        )
 
 
 async def _checked_plan(
@@ -325,7 +327,7 @@ async def _checked_plan(
     """Make a plan, let ``amend`` add steps, and verify that the servers will accept all of it.
 
     Raises:
-        Refusal: they will not.
+        OperationRefused: they will not.
     """
     if wanted and top not in found and top not in unreadable:
         await _require_parent(client, parent_of(top))

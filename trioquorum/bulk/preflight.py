@@ -49,7 +49,7 @@ _PERMISSIONS: Final = {
 }
 
 
-class Refusal(RequestFailed):
+class OperationRefused(RequestFailed):
     """An operation was refused before its first write. ``reason`` is a complete message with the cause."""
 
 
@@ -83,7 +83,7 @@ async def check_quotas(client: Client, steps: Iterable[Step], known: Mapping[str
     """Verify that no step exceeds a hard limit.
 
     Raises:
-        Refusal: QUOTAEXCEEDED.
+        OperationRefused: QUOTAEXCEEDED.
     """
     await anyio.lowlevel.checkpoint()
     usage = {path: dict(quota.usage) for path, quota in known.items()}
@@ -107,7 +107,7 @@ async def check_quotas(client: Client, steps: Iterable[Step], known: Mapping[str
                 f"this needs {peak:,} {unit} in {subject}, whose hard quota is {quota.limits[kind]:,}; free some, or "
                 f"raise it with `trioquorum quota --hard {option} {peak}` on that path"
             )
-            raise Refusal(Code.QUOTAEXCEEDED, subject, reason)
+            raise OperationRefused(Code.QUOTAEXCEEDED, subject, reason)
 
 
 async def _is_unenforced(client: Client, subject: str, quota: Quota) -> bool:
@@ -122,7 +122,7 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
     """Verify that the servers accept the paths, ACLs and znode types of ``steps``.
 
     Raises:
-        Refusal: BADARGUMENTS, INVALIDACL or UNIMPLEMENTED.
+        OperationRefused: BADARGUMENTS, INVALIDACL or UNIMPLEMENTED.
     """
     await anyio.lowlevel.checkpoint()
     acls: dict[object, tuple[str, list[Acl]]] = {}
@@ -131,7 +131,7 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
         if step.wanted is None or step.do == "set":
             continue
         if not validate_path(step.path):
-            raise Refusal(
+            raise OperationRefused(
                 Code.BADARGUMENTS, step.path, f"{step.path!a} has a character that no path may have; rename it"
             )
         acl = step.wanted.acl or []
@@ -151,7 +151,7 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
             if error.code is not Code.INVALIDACL:
                 raise
             reason = f"the servers reject the ACL of {path}; check its ids, and that their schemes are enabled"
-            raise Refusal(error.code, path, reason) from None
+            raise OperationRefused(error.code, path, reason) from None
 
     await call_for_each(probe_acl, list(by_path))
     try:
@@ -160,7 +160,7 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
     except RequestFailed as error:
         if error.code is Code.UNIMPLEMENTED:
             reason = f"{with_ttl} has a TTL, which these servers have disabled; set extended_types_enabled"
-            raise Refusal(error.code, with_ttl, reason) from None
+            raise OperationRefused(error.code, with_ttl, reason) from None
         if error.code is not Code.NONODE:
             raise
 
@@ -171,7 +171,7 @@ async def check_permissions(
     """Verify the permissions that ``steps`` need in ACLs which an earlier step has not written.
 
     Raises:
-        Refusal: NOAUTH.
+        OperationRefused: NOAUTH.
     """
     written: set[str] = set()
     needs: dict[tuple[str, Perm], None] = {}
@@ -209,7 +209,7 @@ async def check_parents(client: Client, node: TargetZnode) -> None:
     """Verify that ``node`` can be created, if its missing ancestors would have to be created first.
 
     Raises:
-        Refusal: it cannot.
+        OperationRefused: it cannot.
     """
     root, path = Client(client.shared_session), _server_path(client, node.path)
     steps = [Step(do="create", path=path, wanted=replace(node, path=path))]
@@ -235,7 +235,7 @@ async def check_deletion(client: Client, paths: Iterable[str]) -> None:
     """Verify the permissions to delete ``paths``.
 
     Raises:
-        Refusal: NOAUTH.
+        OperationRefused: NOAUTH.
     """
     await _require(
         client, Caller(), dict.fromkeys((parent_of(path), Perm.DELETE) for path in paths if path != ROOT), {}
@@ -264,7 +264,7 @@ async def _require(
         codes = await call_for_each(partial(_probe, client, perm=perm), list(paths.values()))
         for path, code in zip(paths.values(), codes, strict=True):
             if code is Code.NOAUTH:
-                raise Refusal(Code.NOAUTH, path, f"{path}: not allowed: {_PERMISSIONS[perm]}")
+                raise OperationRefused(Code.NOAUTH, path, f"{path}: not allowed: {_PERMISSIONS[perm]}")
 
 
 async def _probe(client: Client, path: str, perm: Perm) -> Code:
@@ -310,13 +310,13 @@ async def check_size(client: Client, step: Step, *, shorter_by: int = 0) -> None
     """Verify that the server accepts the request for ``step``.
 
     Raises:
-        Refusal: MARSHALLINGERROR.
+        OperationRefused: MARSHALLINGERROR.
     """
     if not await accepts_request(client, size := request_bytes(client, step) - shorter_by):
         reason = (
             f"{step.path} needs a request of {size:,} bytes, which is too large for the servers; raise jute.maxbuffer"
         )
-        raise Refusal(Code.MARSHALLINGERROR, step.path, reason)
+        raise OperationRefused(Code.MARSHALLINGERROR, step.path, reason)
 
 
 async def accepts_request(client: Client, size: int) -> bool:

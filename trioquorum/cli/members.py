@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import typer
 
-from trioquorum.bulk.preflight import Refusal
+from trioquorum.bulk.preflight import OperationRefused
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.shared import (
     JsonOption,
@@ -67,12 +67,12 @@ async def _reconfigure(client: Client, add: list[str], remove: list[int], versio
     await client.sync()
     known = parse_config((await client.get_config())[0]).members
     if unknown := [each for each in remove if each not in known]:
-        raise Refusal(Code.NONODE, "", f"{unknown[0]} is not a member; `trioquorum members` lists the ids")
+        raise OperationRefused(Code.NONODE, "", f"{unknown[0]} is not a member; `trioquorum members` lists the ids")
     try:
         return (await client.reconfig(add, remove, from_config=-1 if version is None else version))[0]
     except RequestFailed as error:
         if error.code in _REFUSALS:
-            raise Refusal(error.code, "", _REFUSALS[error.code]) from None
+            raise OperationRefused(error.code, "", _REFUSALS[error.code]) from None
         raise RequestFailed(error.code, client.chroot + "/zookeeper/config") from None
 
 

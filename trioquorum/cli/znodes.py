@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import trio
 import typer
 
-from trioquorum.bulk.preflight import Refusal, check_deletion, check_parents
+from trioquorum.bulk.preflight import OperationRefused, check_deletion, check_parents
 from trioquorum.bulk.undo import TargetZnode
 from trioquorum.cli.connection import (
     CONNECTION_PARAMETERS,
@@ -297,7 +297,7 @@ def reporting_request_errors(options: ConnectionOptions, path: str | None = None
             exit_with(ClientExit.NO_SERVER, f"cannot connect to {options.label}: {error}")
         except ParentMissing:
             exit_with(ClientExit.NO_ZNODE, f"the parent of {path} does not exist; --parents creates it")
-        except Refusal as refusal:
+        except OperationRefused as refusal:
             advice = f"; {_IDENTITY_ADVICE}" if refusal.code is Code.NOAUTH else ""
             exit_with(explain_error(refusal.code, "")[0], printable(f"{refusal.reason}{advice}; nothing was changed"))
         except RequestFailed as error:
@@ -517,7 +517,7 @@ async def delete(
     try:
         require_deletable(client, path)
     except RequestFailed as error:
-        raise Refusal(error.code, path, f"{path} cannot be deleted: {error.reason}") from None
+        raise OperationRefused(error.code, path, f"{path} cannot be deleted: {error.reason}") from None
     if not (dry_run or recursive):
         try:
             await client.delete(path, version)

@@ -3,7 +3,7 @@
 A session's record is the ``observer`` of its connection, so a history holds what went over the wire, whichever task
 made the call::
 
-    history = History()
+    history = ClientHistory()
     async with connect(*dials, observer=history.session("reader")) as client: ...
 
 Positions number the events of all clients of a history from 1: of two events in one process, the earlier has the lower
@@ -108,7 +108,7 @@ class SessionRecord:
     authenticated. ``forgets``: it may drop a persistent watch while it is disconnected.
     """
 
-    def __init__(self, history: "History", client: str) -> None:
+    def __init__(self, history: "ClientHistory", client: str) -> None:
         self.client = client
         self.session = 0
         self.timeout_ms = 0
@@ -173,7 +173,7 @@ def _persistent_watches(core: Core) -> frozenset[tuple[str, bool]]:
     )
 
 
-class History:
+class ClientHistory:
     """The records of all sessions of a group of clients. ``clock`` returns seconds; ``calls`` is the total count."""
 
     def __init__(self, clock: Callable[[], float] = trio.current_time) -> None:

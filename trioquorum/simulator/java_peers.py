@@ -20,7 +20,7 @@ PACKET_BYTES_MAX: Final = 64 << 20
 COUNTER_MASK: Final = 0xFFFFFFFF
 
 
-class History:
+class SyncStreamParser:
     """Parses a leader's packets for the transactions that a learner receives as committed before NEWLEADER.
 
     ``complete`` is true once NEWLEADER or a snapshot has arrived.
@@ -52,7 +52,7 @@ class JavaDialect:
     def __init__(self, rng: Random, *, learns: bool) -> None:
         self._is_learner = learns
         self._passthrough = rng.random() < 0.5  # Once true, packets pass unchanged.
-        self._history = History()
+        self._history = SyncStreamParser()
         self._acks = 0  # of NEWLEADER and UPTODATE
         self._last = 0
 
@@ -259,7 +259,7 @@ class _LinkDecoder:
     def __init__(self) -> None:
         self.learner = FromLearner(PACKET_BYTES_MAX, lambda _: False)
         self.master = FromMaster(PACKET_BYTES_MAX)
-        self.history = History()
+        self.history = SyncStreamParser()
 
     def frames(self, data: bytes, *, learner_sends: bool) -> Iterator[bytes]:
         """Yield the frames that ``data`` completes, without ACKs that the ACK of NEWLEADER already covers."""

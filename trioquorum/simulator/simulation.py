@@ -51,7 +51,7 @@ from trioquorum.simulator.failure import Failure, explain, first_zxid_in, moment
 from trioquorum.simulator.faults import INJECTORS
 from trioquorum.simulator.faults.lists import check_replaced_machine_votes, restore_server_lists
 from trioquorum.simulator.faults.network import heartbeat_timeout_s
-from trioquorum.simulator.history import Call, History, SessionRecord
+from trioquorum.simulator.history import Call, ClientHistory, SessionRecord
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
 from trioquorum.simulator.plan import READ_ONLY, Plan
@@ -109,7 +109,7 @@ class Run:
         self._observers_wait_s = msgspec.convert(plan.settings, Settings).observer_election_delay_ms / 1000
         self.over = False
         self.clients: dict[int, Client] = {}
-        self.history: History
+        self.history: ClientHistory
         self._newest_epoch = 0
         self._members = range(1, plan.peers + plan.observers + 1)
         self._joiners = plan.joiners if plan.reconfigures or plan.edits_server_lists else 0
@@ -128,7 +128,7 @@ class Run:
         Raises:
             Exception: any error or violated rule that ends the run.
         """
-        self.history = History()
+        self.history = ClientHistory()
         try:
             with self.protocol_rules.listening():
                 async with self._ensemble() as ensemble:

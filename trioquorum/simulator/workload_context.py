@@ -11,7 +11,7 @@ from typing import Protocol
 import trio
 
 from trioquorum.client import Client
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.workloads import reconfig
@@ -141,7 +141,7 @@ class RunState(Protocol):
     """
 
     plan: Plan
-    history: History
+    history: ClientHistory
     network: SimulatedNetwork
     nemesis: Nemesis
     clients: dict[int, Client]

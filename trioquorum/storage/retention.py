@@ -50,7 +50,7 @@ from trioquorum.wire.zxid import zxid_counter
 _ZxidFiles = Sequence[tuple[int, str]]
 
 
-class History(msgspec.Struct, frozen=True):
+class HistoryRetention(msgspec.Struct, frozen=True):
     """Retention of older files for the history commands: back to ``since_ms``, within ``bytes_max`` (0: unlimited)."""
 
     since_ms: int
@@ -62,7 +62,7 @@ async def purge(
     logs: PurgeableDisk,
     keep: int,
     events: Events,
-    history: History | None = None,
+    history: HistoryRetention | None = None,
     logs_after: int | None = None,
 ) -> None:
     """Delete all but the newest ``keep`` valid snapshots and the logs needed to replay from the oldest of them.
@@ -253,7 +253,12 @@ def _first_log_for(begun: _ZxidFiles, snapshot: int) -> int:
 
 
 async def _oldest_retained(
-    snapshots: PurgeableDisk, logs: PurgeableDisk, found: _ZxidFiles, begun: _ZxidFiles, oldest: int, history: History
+    snapshots: PurgeableDisk,
+    logs: PurgeableDisk,
+    found: _ZxidFiles,
+    begun: _ZxidFiles,
+    oldest: int,
+    history: HistoryRetention,
 ) -> int:
     """Return the zxid of the oldest snapshot that ``history`` retains, at most ``oldest``."""
     await trio.lowlevel.checkpoint()

@@ -47,6 +47,12 @@ def test_no_import_cycles(package: str) -> None:
     assert sorted(imports) == []
 
 
+def test_history_and_refusal_each_have_one_meaning() -> None:
+    """Both words fit many things here, so a class says which history or refusal it is. ``events.Refusal`` is public."""
+    bare = re.compile(r"^class (History|Refusal)\b", re.MULTILINE)
+    assert [name(file) for file in modules(*PACKAGES) if bare.search(file.read_text())] == ["trioquorum/events.py"]
+
+
 def test_no_todo_markers() -> None:
     mark = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|NotImplementedError\b")
     assert [name(file) for file in modules(*PACKAGES, "bench") if mark.search(file.read_text())] == []

@@ -1,4 +1,4 @@
-"""Checks what clients observed: compares a ``History`` with the ``CommittedHistory`` of the servers.
+"""Checks what clients observed: compares a ``ClientHistory`` with the ``CommittedHistory`` of the servers.
 
 The checkers do not depend on how the servers ran. Each raises ``InvariantViolation`` with the rule and the
 contradicting facts, and runs in O(n log n).
@@ -8,11 +8,11 @@ import math
 
 from trioquorum.simulator.checkers import order, replies, requests, sessions, trees, watches
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 
 
 def check_history(
-    history: History,
+    history: ClientHistory,
     truth: CommittedHistory,
     *,
     clock_skew_ms: int = 0,

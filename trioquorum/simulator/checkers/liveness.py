@@ -15,7 +15,7 @@ from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import WRITE_CODES
 from trioquorum.simulator.checkers.sessions import Span
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, SessionRecord, StateChange
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.zxid import zxid_counter
 
@@ -32,7 +32,7 @@ QUEUED_HOPS: Final = 120
 
 
 def check(
-    history: History,
+    history: ClientHistory,
     *,
     calm_since: float,
     calm_until: float = math.inf,
@@ -128,7 +128,7 @@ def must_match_history(call: Call, truth: CommittedHistory) -> bool:
 # since the faults are checked (client-protocol §17.6).
 
 
-def check_steady(history: History, *, calm: tuple[Span, ...]) -> None:
+def check_steady(history: ClientHistory, *, calm: tuple[Span, ...]) -> None:
     """Check that no connection broke during the ``calm`` intervals, unless its workload broke it.
 
     Raises:

@@ -4,7 +4,7 @@ from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, call_operations
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import Call, History, SessionRecord, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, SessionRecord, StateChange
 from trioquorum.simulator.model import parent, txn_operations
 from trioquorum.wire.records import Op
 from trioquorum.wire.zxid import zxid_counter
@@ -41,7 +41,7 @@ def check_locks(truth: CommittedHistory, lock: str, fence: str) -> None:
 # each session moves forward in it. That takes a sort instead of a search.
 
 
-def check(history: History) -> None:
+def check(history: ClientHistory) -> None:
     """Check the linearizability of writes and syncs, and the order within each session.
 
     Raises:
@@ -90,7 +90,7 @@ def _is_ordered_write(call: Call) -> bool:
     return call.op in WRITE_CODES and not (call.read_only or call.apart) and call.error != Code.SYSTEMERROR
 
 
-def _acknowledged(history: History) -> list[Call]:
+def _acknowledged(history: ClientHistory) -> list[Call]:
     """Return the writes that got a reply, in order of completion."""
     writes = (call for call in history.all_calls() if _is_ordered_write(call))
     done = [call for call in writes if call.zxid is not None]
@@ -98,7 +98,7 @@ def _acknowledged(history: History) -> list[Call]:
     return done
 
 
-def _check_writes(history: History) -> None:
+def _check_writes(history: ClientHistory) -> None:
     done = _acknowledged(history)
     newest: Call | None = None
     at = 0
@@ -116,7 +116,7 @@ def _check_writes(history: History) -> None:
             )
 
 
-def _check_syncs(history: History) -> None:
+def _check_syncs(history: ClientHistory) -> None:
     """Check that a sync reflects every transaction that any client had seen, by a write or a read, before it began.
 
     Replies in read-only mode are exempt, because they may show uncommitted writes (client-protocol §19). A zxid with
@@ -144,7 +144,7 @@ def _check_syncs(history: History) -> None:
 # Sequential nodes: under each parent, sequence numbers are unique and increasing.
 
 
-def check_sequences(history: History, truth: CommittedHistory) -> None:
+def check_sequences(history: ClientHistory, truth: CommittedHistory) -> None:
     """Check the sequence numbers of all committed sequential creates, acknowledged or not.
 
     Raises:

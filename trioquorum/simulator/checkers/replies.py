@@ -11,7 +11,7 @@ from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers import liveness, trees
 from trioquorum.simulator.checkers.requests import SEQUENTIAL, WRITE_CODES, Committed, Part, call_operations
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import Call, History
+from trioquorum.simulator.history import Call, ClientHistory
 from trioquorum.simulator.model import OWN_PATHS, Model, Znode, parent, txn_operations
 from trioquorum.wire.client import decode_multi_read, decode_path_watch
 from trioquorum.wire.fields import decode_text
@@ -47,7 +47,7 @@ GRANTED: Final = frozenset({"world", "auth", "digest"})
 _WORLD_SCHEMES: Final = frozenset({"world"})
 
 
-class Refusal(msgspec.Struct, frozen=True):
+class FailedOperation(msgspec.Struct, frozen=True):
     """The index of the first operation of a request that fails, and its error code."""
 
     part: int
@@ -83,14 +83,14 @@ class _Refused(Exception):
         self.code = code
 
 
-def predict_refusal(asked: Sequence[Part], model: Model) -> Refusal | None:
+def predict_refusal(asked: Sequence[Part], model: Model) -> FailedOperation | None:
     """Predict which operation of a request fails against the tree in ``model``; None if all succeed."""
     nodes = _Overlay(model)
     for number, part in enumerate(asked):
         try:
             _OP_HANDLERS.get(part.op, _create)(nodes, part)
         except _Refused as refused:
-            return Refusal(number, refused.code)
+            return FailedOperation(number, refused.code)
     return None
 
 
@@ -266,7 +266,7 @@ _REFUSED_LOCALLY: Final = (Code.SYSTEMERROR, Code.SESSIONEXPIRED)
 _LATE: Final = (Code.SESSIONMOVED, Code.SESSIONEXPIRED, Code.UNIMPLEMENTED, Code.SYSTEMERROR)
 
 
-def check(history: History, truth: CommittedHistory) -> None:
+def check(history: ClientHistory, truth: CommittedHistory) -> None:
     """Replay the committed transactions once, and check each call at its zxid.
 
     Raises:
@@ -313,7 +313,7 @@ def check(history: History, truth: CommittedHistory) -> None:
     _check_reads(waiting, at, 1 << 63, truth.model)
 
 
-def check_refusals_have_causes(history: History, causes: Mapping[Code, bool]) -> None:
+def check_refusals_have_causes(history: ClientHistory, causes: Mapping[Code, bool]) -> None:
     """Check that no write was refused with a code whose cause, by ``causes``, does not exist in this run.
 
     Raises:
@@ -325,7 +325,7 @@ def check_refusals_have_causes(history: History, causes: Mapping[Code, bool]) ->
             invariant(causes.get(call.error, True), rule, client=call.client, xid=call.xid, told=call.error.name)
 
 
-def _check_at_most_once(history: History, truth: CommittedHistory) -> None:
+def _check_at_most_once(history: ClientHistory, truth: CommittedHistory) -> None:
     """Check that no request was executed more often than it was sent."""
     asked = Counter((call.session, call.xid) for call in history.all_calls())
     for (session, xid), txns in truth.by_request.items():
@@ -463,19 +463,19 @@ def _check_reply_matches_txn(call: Call, txn: Txn, model: Model) -> None:
             invariant(stat == there, "a write returns the resulting Stat", **facts, path=path, told=stat, made=there)
 
 
-def _txn_refusal(txn: Txn) -> Refusal | None:
+def _txn_refusal(txn: Txn) -> FailedOperation | None:
     """Return the failed operation of a transaction, or None; a plain request counts as operation 0."""
     if isinstance(txn.record, ErrorTxn):
-        return Refusal(0, Code(txn.record.err))
+        return FailedOperation(0, Code(txn.record.err))
     if isinstance(txn.record, MultiTxn):
         for at, part in enumerate(txn.record.txns or []):
             code = ErrorTxn.decode(part.data or b"").err if part.type == Op.ERROR else Code.OK
             if code != Code.OK:
-                return Refusal(at, Code(code))
+                return FailedOperation(at, Code(code))
     return None
 
 
-def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, predicted: Refusal | None) -> None:
+def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, predicted: FailedOperation | None) -> None:
     """Check that a write failed exactly as the model predicts from the preceding tree."""
     told = _txn_refusal(txn)
     if not asked or (told is not None and told.code in UNPREDICTABLE) or targets_system_paths(asked):
@@ -496,4 +496,4 @@ def _check_refusal(call: Call, asked: list[Part], txn: Txn, model: Model, predic
     )
 
 
-_FIRST: Final = Refusal(0, Code.OK)
+_FIRST: Final = FailedOperation(0, Code.OK)

@@ -6,7 +6,7 @@ import msgspec
 
 from trioquorum.errors import Code
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import Call, History
+from trioquorum.simulator.history import Call, ClientHistory
 from trioquorum.wire.client import decode_multi
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
@@ -76,7 +76,7 @@ def _part(op: Op, record: Record) -> Part:
     raise TypeError(f"unknown write record type {type(record).__name__}")
 
 
-def mark_locally_answered(history: History, truth: CommittedHistory) -> None:
+def mark_locally_answered(history: ClientHistory, truth: CommittedHistory) -> None:
     """Mark the calls that a peer answered without the leader: early ACL checks, throttling, closing a local session.
 
     They have no position in the order of writes (client-protocol §20.6).
@@ -89,7 +89,7 @@ def mark_locally_answered(history: History, truth: CommittedHistory) -> None:
 class Committed:
     """Maps each write to its transaction. After another process resumes a session, several calls share an xid."""
 
-    def __init__(self, history: History, truth: CommittedHistory) -> None:
+    def __init__(self, history: ClientHistory, truth: CommittedHistory) -> None:
         self._txns = truth.by_request
         self._calls: dict[tuple[int, int], list[Call]] = {}
         for call in history.all_calls():

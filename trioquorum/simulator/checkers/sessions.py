@@ -15,7 +15,7 @@ from trioquorum.client import Client, State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
-from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import Files
@@ -160,7 +160,7 @@ Span = tuple[float, float]
 """A time interval, in seconds on Trio's clock."""
 
 
-def check_sessions_survive(history: History, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
+def check_sessions_survive(history: ClientHistory, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
     """Check that no session expired too soon after its connection broke.
 
     ``quiet`` lists the intervals in which all heartbeats could arrive, and ``still`` the pauses of the leader.
@@ -178,7 +178,7 @@ def check_sessions_survive(history: History, *, quiet: Sequence[Span], still: Se
 
 
 def _check_end(
-    history: History,
+    history: ClientHistory,
     record: SessionRecord,
     lost_at: float,
     told_at: float,
@@ -239,7 +239,7 @@ CLOCK_SLACK_MS: Final = 20
 """Allowed skew between the leaders' wall clocks when no clock has jumped."""
 
 
-def check(history: History, truth: CommittedHistory, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
+def check(history: ClientHistory, truth: CommittedHistory, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
     """Check the lifetime of every session against what its client saw, and that all remaining ephemerals have one.
 
     Raises:

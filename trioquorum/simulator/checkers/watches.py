@@ -17,7 +17,7 @@ from trioquorum.errors import Code
 from trioquorum.invariants import invariant
 from trioquorum.simulator.checkers.replies import allows
 from trioquorum.simulator.committed_history import NEVER, CommittedHistory
-from trioquorum.simulator.history import Call, EventReceived, History, SessionRecord, StateChange
+from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
 from trioquorum.simulator.model import Change, parent
 from trioquorum.wire.client import decode_path_watch
 from trioquorum.wire.records import EventType, Op, PathTypeRequest, Perm
@@ -137,7 +137,7 @@ _TABLES = {
 }
 
 
-def check(history: History, truth: CommittedHistory) -> None:
+def check(history: ClientHistory, truth: CommittedHistory) -> None:
     """Check all watches of all sessions.
 
     Raises:

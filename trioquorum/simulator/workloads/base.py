@@ -13,7 +13,7 @@ import trio
 from trioquorum.client import Client
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 
 # A workload gets its clients, randomness and history from a context, independent of how the servers run.
 
@@ -117,7 +117,7 @@ class WorkloadContext(Protocol):
     """
 
     rng: random.Random
-    history: History
+    history: ClientHistory
     pause_s: float
 
     @property

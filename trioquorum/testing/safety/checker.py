@@ -15,7 +15,7 @@ from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.storage.database import Database
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, OBSERVER_MASTER_PORT, QUORUM_PORT
-from trioquorum.testing.safety.history import History
+from trioquorum.testing.safety.history import DeliveryChecker
 from trioquorum.testing.safety.links import Links
 from trioquorum.testing.safety.order import Order
 from trioquorum.testing.safety.terms import LEADER_STATES, EpochsOnDisk, Memberships, Roles, SafetyView, Terms, Watched
@@ -36,7 +36,7 @@ class Safety:
     def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
         self.broken: InvariantViolation | None = None
         self._peers = peers
-        self._history = History(self._delivered)
+        self._history = DeliveryChecker(self._delivered)
         self._roles = Roles()
         view = self._view = SafetyView(peers or {})
         self._terms = Terms(view, self._roles)

@@ -24,7 +24,7 @@ RECOMPUTE_INTERVAL: Final = 25
 """Interval, in transactions, at which a tree's digest is recomputed from scratch."""
 
 
-class History:
+class DeliveryChecker:
     """Tracks and checks the transactions that peers deliver, across restarts.
 
     ``history`` holds the zxid of every committed transaction, in order. These are the transactions applied by

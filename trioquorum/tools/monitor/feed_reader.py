@@ -15,7 +15,7 @@ from trioquorum.admin.feed import (
     AnyRequest,
     AskHistory,
     EventFrame,
-    History,
+    HistoryFrame,
     Sample,
     Snapshot,
     TaskInfo,
@@ -84,7 +84,7 @@ class FeedReader:
             over = False
             while not over:
                 for frame in await self.receive():
-                    if isinstance(frame, History):
+                    if isinstance(frame, HistoryFrame):
                         kept += [convert_frame(each) for each in (*frame.events, *frame.samples)]
                         over = frame.last
         events = [frame for frame in kept if isinstance(frame, EventFrame)]

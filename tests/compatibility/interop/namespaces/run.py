@@ -18,7 +18,7 @@ from tests.compatibility.interop.namespaces.remains import Terms, alarms, counte
 from tests.compatibility.interop.namespaces.workload_context import RealScene, Stage
 from trioquorum.client import State
 from trioquorum.simulator.checkers import check_history
-from trioquorum.simulator.history import History, StateChange
+from trioquorum.simulator.history import ClientHistory, StateChange
 from trioquorum.simulator.workloads import WORKLOADS, Workload
 
 PAUSE_S_MIN: Final = 0.1
@@ -77,7 +77,7 @@ async def play(
         AssertionError: a call did not finish, or a peer logged a problem.
     """
     ids = list(range(1, peers + 1))
-    history = History()
+    history = ClientHistory()
     with Network(ids) as network, MixedPeers(folder, network, ids, java) as ensemble:
         stage = Stage(network, history, max(PAUSE_S_MIN, seconds * CALLS_PER_PAUSE / HISTORY_CALLS))
         rng = random.Random(f"nemesis/{seed}")

@@ -11,7 +11,7 @@ import trio
 from tests.compatibility.interop.namespaces.network import OBSERVER, Network
 from trioquorum.client import Client, connect
 from trioquorum.errors import Code
-from trioquorum.simulator.history import History
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.workloads.base import SESSION_TIMEOUT_MS, unless
 
 CONNECT_TIMEOUT_MS: Final = 10_000
@@ -23,7 +23,7 @@ CLIENTS_MAX: Final = 250
 class Stage:
     """State shared by the workloads of a run: the network, the history, and the clients' addresses and connections."""
 
-    def __init__(self, network: Network, history: History, pause_s: float) -> None:
+    def __init__(self, network: Network, history: ClientHistory, pause_s: float) -> None:
         self.network = network
         self.history = history
         self.pause_s = pause_s
