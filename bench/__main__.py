@@ -24,13 +24,12 @@ from bench import (
     micro,
     regress as regressions,
     report as reports,
-    results,
 )
 from bench.contest import Contest, Contestants, left_out
 from bench.micro import beside as micro_beside
 from bench.profiling import profile as profiling
 from bench.results import Lines, Results
-from bench.servers import Servers, Trioquorum, ZooKeepers
+from bench.servers import Servers, Trioquorum, ZooKeepers, trioquorum_of
 from bench.workload import Workload, chosen, suites
 
 DEFAULT = ("throughput",)
@@ -86,15 +85,15 @@ def compare(
     seconds: Seconds = None,
     heat_up_s: HeatUp = 50,
     out: Output = None,
-    page: Annotated[
-        Path | None, typer.Option(help="Write tables and plots of everything in --out into this folder.")
+    plain: Annotated[
+        Path | None, typer.Option(exists=True, file_okay=False, help="Also measure the plain build in this checkout.")
     ] = None,
     folder: Folder = None,
 ) -> None:
     """Measure this server and others in turn."""
-    if page is not None and out is None:
-        raise typer.BadParameter("--page tells of what is in --out")
     contestants: dict[str, type[Servers]] = {Trioquorum.name: Trioquorum}
+    if plain is not None:
+        contestants["plain build"] = trioquorum_of("plain build", plain.resolve())
     for name in against:
         other = comparators.COMPARATORS[name]
         missing = other.why_missing()
@@ -104,24 +103,12 @@ def compare(
             typer.echo(missing, err=True)
     found = _contest(contestants, _workloads(names, seconds), rounds, heat_up_s, out, folder)
     typer.echo("\n\n".join(part for part in (reports.goals(found), reports.overview(found)) if part))
-    if page is not None and out is not None:
-        report([out], page)
 
 
 @app.command()
 def floor(names: Names = None, rounds: Rounds = 5, seconds: Seconds = None, out: Output = None) -> None:
     """Compare this server with the floor: the minimum work that any replicated log has to do."""
     compare(names, [comparators.Name.FLOOR], rounds, seconds, heat_up_s=0, out=out)
-
-
-@app.command()
-def report(
-    files: Annotated[list[Path], typer.Argument(help="JSON lines of run or compare.")],
-    folder: Annotated[Path, typer.Option(help="Where the page and its plots go.")] = Path("bench/results"),
-) -> None:
-    """Write tables and plots of results."""
-    for file in reports.write(results.read(files), folder):
-        typer.echo(file)
 
 
 @app.command()
@@ -207,7 +194,9 @@ def idle(
 ) -> None:
     """Measure idle peers, cold starts and one command, next to ZooKeeper, etcd and PySyncObj."""
     with _scratch(folder) as scratch:
-        typer.echo(idle_cost.summary(idle_cost.run(idle_cost.installed(), rounds, seconds, settle_s, scratch)))
+        samples = idle_cost.run(idle_cost.installed(), rounds, seconds, settle_s, scratch)
+    Lines(None).add_samples("idle", samples)
+    typer.echo(idle_cost.summary(samples))
 
 
 @app.command()

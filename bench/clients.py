@@ -26,6 +26,7 @@ import aiozk
 import anyio
 from kazoo.client import KazooClient
 
+from bench.results import Lines
 from tests.kit.processes import free_ports
 from tests.kit.zookeepers import Zookeeper
 from trioquorum.client import blocking, connect_tcp
@@ -168,6 +169,8 @@ def compare(rounds: int, seconds: float, task_counts: Sequence[int]) -> None:
                             found.setdefault((tasks, work, kind), []).append(figures_of(command, seconds))
         finally:
             server.stop()
+    for (tasks, work, kind), figures in found.items():
+        Lines(None).add_samples(f"{work}-{tasks}", {"calls/s": {KINDS[kind]: [rate for rate, *_ in figures]}})
     print_ratios(found, task_counts)
     print()
     print("| tasks | call | client | calls/s | p50, ms | p99, ms | CPU, µs |")

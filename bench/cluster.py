@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import trioquorum
+from bench.results import Lines
 from tests.kit.processes import free_ports, wait_until
 from trioquorum.client.recipes import Election
 
@@ -181,6 +182,7 @@ def main() -> None:
                 figures["ms without a leader after a clean stop"][kind].append(1000 * running.failover_s(signal.SIGINT))
         if number < options.rounds:
             print(f"after round {number}:\n{format_table(figures)}", file=sys.stderr)
+    Lines(None).add_samples("cluster", figures)
     print(format_table(figures))
 
 

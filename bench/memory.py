@@ -65,7 +65,7 @@ def run(
         "session_bytes": (crowded - filled) / len(idle),
     }
     for measure, value in figures.items():
-        lines.add({"contestant": kind.name, "measure": measure, "value": value})
+        lines.add({"workload": "memory", "contestant": kind.name, "figures": {measure: value}})
     return figures
 
 

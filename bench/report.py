@@ -1,13 +1,10 @@
-"""Render results as a Markdown page with tables and plots."""
+"""Format results as the Markdown tables that the benchmarks print."""
 
-import math
 import statistics
 from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from bench import plots
-from bench.results import FIGURES, Results, percentile_ms, ratio_of_medians, ratios
+from bench.results import FIGURES, Results, ratio_of_medians, ratios
 from bench.workload import Goal, Workload
 
 GENERATOR_BOUND: Final = 0.9
@@ -15,19 +12,8 @@ GENERATOR_BOUND: Final = 0.9
 OURS: Final = "trioquorum"
 JAVA: Final = "java"
 FLOOR: Final = "floor"
-PAGE: Final = "README.md"
-GOALS: Final = (
-    "A goal is a bound on a trioquorum result, either absolute or as a ratio to Apache ZooKeeper (java) or the floor. "
-    "The long-term aim is in brackets. The last column shows whether the goal or the aim is met."
-)
-HOW_TO_READ: Final = (
-    "Results are medians of alternating rounds. A ratio covers only the runs that measured both servers, and is "
-    "inconclusive if its range by round is wide. A star marks a rate that the load generator may have limited."
-)
 PACED: Final = ("half", "shared")
 """The measures that send requests on a fixed schedule."""
-SHARES: Final = {0.5: "50 %", 0.9: "90 %", 0.99: "99 %", 0.999: "99.9 %", 0.9999: "99.99 %"}
-_CURVE_POINTS: Final = 80
 
 
 def number(value: float) -> str:
@@ -128,106 +114,6 @@ def _median(results: Results, workload: str, contestant: str, figure: str) -> st
     shares = results.values(workload, contestant, "generator_share")
     limited = figure == "rate_per_s" and shares and statistics.median(shares) > GENERATOR_BOUND
     return number(value) + ("*" if limited else "")
-
-
-def _machine(machine: dict[str, Any]) -> str:
-    known = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in machine.items() if name != "command")
-    command = " ".join(machine.get("command", ()))
-    return f"- `python -m bench {command}`: {known}"
-
-
-# -- plots -------------------------------------------------------------------------------------------------------------
-
-
-def throughput_plot(results: Results) -> str | None:
-    """Return a bar chart of the operations per second of each concurrent full-speed load."""
-    groups: dict[str, dict[str, float]] = {}
-    for name, workload in results.workloads().items():
-        if workload.measure == "load" and workload.clients * workload.depth > 1:
-            rates = {it: results.median(name, it, "rate_per_s") for it in results.contestants()}
-            groups[name] = {contestant: rate for contestant, rate in rates.items() if rate}
-    groups = {name: group for name, group in groups.items() if group}
-    title = "Operations a second, each workload on a scale of its own"
-    return plots.bars(title, groups, lambda rate: f"{rate:,.0f}") if groups else None
-
-
-def latency_plot(results: Results, name: str) -> str | None:
-    """Return a plot of a workload's latency distribution over all rounds."""
-    series = {}
-    for contestant in results.contestants():
-        merged: dict[float, int] = {}
-        for run in results.of(name, contestant):
-            for micros, count in run.latency_us:
-                merged[micros] = merged.get(micros, 0) + count
-        if merged:
-            series[contestant] = _curve(sorted(merged.items()))
-    if not series:
-        return None
-    ticks = {_position(share): text for share, text in SHARES.items()}
-    return plots.lines(
-        f"{name}: latency",
-        series,
-        x_label="share of the requests that took no longer",
-        y_label="ms",
-        x_ticks=ticks,
-        log_y=True,
-    )
-
-
-def _position(share: float) -> float:
-    """Map a quantile to the x axis, so that 90 %, 99 % and 99.9 % are evenly spaced."""
-    return -math.log10(1 - share)
-
-
-def _curve(histogram: list[tuple[float, int]]) -> list[tuple[float, float]]:
-    """Return the latency curve from the median to the highest quantile that the sample size supports."""
-    requests = sum(count for _, count in histogram)
-    last = max(_position(0.5) + 0.1, min(_position(0.9999), math.log10(requests)))
-    steps = [_position(0.5) + (last - _position(0.5)) * step / _CURVE_POINTS for step in range(_CURVE_POINTS + 1)]
-    return [(x, max(0.001, percentile_ms(histogram, 1 - 10**-x))) for x in steps]
-
-
-def _plots(results: Results) -> dict[str, str]:
-    found: dict[str, str | None] = {"throughput.svg": throughput_plot(results)}
-    for name, workload in results.workloads().items():
-        if workload.measure in PACED or workload.clients * workload.depth == 1:
-            found[f"latency-{name}.svg"] = latency_plot(results, name)
-    return {name: svg for name, svg in found.items() if svg is not None}
-
-
-def _other_pages(folder: Path) -> str:
-    """Return links to the other pages in ``folder``, labelled with their titles."""
-    pages = [file for file in sorted(folder.glob("*.md")) if file.name != PAGE]
-    return "\n".join(f"- [{file.read_text().partition(chr(10))[0].lstrip('# ')}]({file.name})" for file in pages)
-
-
-def write(results: Results, folder: Path) -> list[Path]:
-    """Write the results page and its plots, and return their paths."""
-    folder.mkdir(parents=True, exist_ok=True)
-    drawn = _plots(results)
-    loads = [run.load_average for run in results.runs]
-    met = goals(results)
-    notes = {run.contestant: run.note for run in results.runs if run.note}
-    parts = [
-        "# Benchmark results",
-        "\n".join(map(_machine, results.machines)),
-        f"Load average at the end of each run: {spread(loads)}. {HOW_TO_READ}",
-        *(
-            ["How the other servers differ:", "\n".join(f"- {who}: {note}." for who, note in notes.items())]
-            if notes
-            else []
-        ),
-        *(["Other results:", others] if (others := _other_pages(folder)) else []),
-        *(["## Goals", GOALS, met] if met else []),
-        *(f"![{name.removesuffix('.svg')}]({name})" for name in drawn),
-        "## All results",
-        overview(results),
-    ]
-    for name, svg in drawn.items():
-        (folder / name).write_text(svg)
-    page = folder / PAGE
-    page.write_text("\n\n".join(parts) + "\n")
-    return [page, *(folder / name for name in drawn)]
 
 
 def describe(name: str, workload: Workload) -> list[str]:

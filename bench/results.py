@@ -1,7 +1,7 @@
 """Results as JSON lines, and statistics over rounds: medians, ratios and significant changes."""
 
 import statistics
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -121,6 +121,13 @@ class Lines:
             return
         with self._file.open("ab") as out:
             out.write(line + b"\n")
+
+    def add_samples(self, workload: str, samples: Mapping[str, Mapping[str, Sequence[float]]]) -> None:
+        """Write a line for each value in ``samples``, which are keyed by figure and then by server."""
+        for figure, by_server in samples.items():
+            for server, values in by_server.items():
+                for value in values:
+                    self.add({"workload": workload, "server": server, "figures": {figure: value}})
 
 
 def read(files: Iterable[Path]) -> Results:

@@ -1,5 +1,6 @@
 """Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
 
+import statistics
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
@@ -13,12 +14,15 @@ import typer
 from bench import java, machine
 from bench.production import measure
 from bench.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
-from bench.production.page import Samples, summary
 from bench.production.workloads import STEADY
+from bench.report import number, spread, table
 from bench.results import Lines
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
+
+Samples = dict[tuple[str, str], dict[str, list[float]]]
+"""The values of each round, by workload and figure, and then by server."""
 
 
 class Plan(msgspec.Struct, kw_only=True):
@@ -64,6 +68,23 @@ def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, f
                         record("fill", ensemble.name, 0, measure.fill(ensemble, plan.znodes))
                     record(name, ensemble.name, round_number, measure.join(ensemble, plan.writes_per_s))
     return samples
+
+
+def summary(samples: Samples) -> str:
+    """Return a table of the medians of each build and of ZooKeeper, their ratio, and its range by round."""
+    rows = []
+    for (name, figure), by_server in samples.items():
+        theirs = by_server.get(JavaEnsemble.name, [])
+        for server, ours in by_server.items():
+            if server == JavaEnsemble.name:
+                continue
+            row = [name, figure, server, *(number(statistics.median(it)) if it else "–" for it in (ours, theirs))]
+            if theirs and all(theirs):
+                by_round = [a / b for a, b in zip(ours, theirs, strict=False)]
+                rows.append([*row, number(statistics.median(ours) / statistics.median(theirs)), spread(by_round)])
+            else:
+                rows.append([*row, "–", "–"])
+    return table(["workload", "figure", "server", "ours", "ZooKeeper", "ours ÷ ZooKeeper", "by round"], rows)
 
 
 def main(

@@ -194,8 +194,8 @@ def test_contestant_order_alternates_between_rounds(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @needs_compiler
-def test_run_and_report(tmp_path: Path) -> None:
-    own, out, folder = tmp_path / "own.toml", tmp_path / "r.jsonl", tmp_path / "page"
+def test_run_prints_and_records_figures(tmp_path: Path) -> None:
+    own, out = tmp_path / "own.toml", tmp_path / "r.jsonl"
     own.write_text(SMALL)
     ran = CliRunner().invoke(app, ["run", str(own), "--rounds", "1", "--out", str(out), "--folder", str(tmp_path)])
     assert ran.exit_code == 0, ran.output
@@ -207,9 +207,6 @@ def test_run_and_report(tmp_path: Path) -> None:
     assert {"rate_per_s", "p99_ms", "cpu_s_per_100k", "ping_p99_ms", "rss_mib"} <= small.figures.keys()
     assert half.figures.keys() - small.figures.keys() == {"max_per_s"}
     assert sorted(path.name for path in tmp_path.iterdir()) == ["own.toml", "r.jsonl"]
-    told = CliRunner().invoke(app, ["report", str(out), "--folder", str(folder)])
-    assert told.exit_code == 0, told.output
-    assert {path.name for path in folder.iterdir()} == {"README.md", "throughput.svg", "latency-small-half.svg"}
 
 
 def test_unsupported_workloads_are_skipped() -> None:

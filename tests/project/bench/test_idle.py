@@ -1,4 +1,4 @@
-"""The idle benchmark sees the activity of every thread, and ``publish`` replaces only a page's results."""
+"""The idle benchmark sees the activity of every thread."""
 
 import shutil
 import subprocess
@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from bench import idle
-from bench.publish import publish
 from bench.servers import Trioquorum
 
 pytestmark = pytest.mark.realtime
@@ -54,14 +53,3 @@ def test_summary_distinguishes_zero_from_not_measured():
     text = idle.summary({idle.START: {"trioquorum": [1, 2, 6], "java": [8]}, idle.FLUSHES: {"trioquorum": [0]}})
     rows = [[cell.strip() for cell in line.split("|")[2:-1]] for line in text.splitlines()[2:]]
     assert rows == [["2.00 (1.00–6.00)", "8.00", "0.25"], ["0.000", "–", "–"]]
-
-
-def test_publish_keeps_the_introduction_and_survives_a_failure(tmp_path):
-    (page := tmp_path / "page.md").write_text(before := "# Title\n\n## Results\n\nstale\n")
-    with pytest.raises(subprocess.CalledProcessError):
-        publish(page, ["calendar", "no year"])
-    assert page.read_text() == before
-    publish(page, ["calendar", "2000", "1"])
-    assert page.read_text().startswith("# Title\n\n## Results\n\n`python -m calendar 2000 1`: cores")
-    assert "January 2000" in page.read_text()
-    assert "stale" not in page.read_text()

@@ -6,9 +6,8 @@ import pytest
 
 from bench import wire
 from bench.production import workloads
-from bench.production.__main__ import WORKLOADS, Plan, run
+from bench.production.__main__ import WORKLOADS, Plan, run, summary
 from bench.production.ensembles import OurEnsemble
-from bench.production.page import page, summary
 from bench.results import Lines
 
 pytestmark = pytest.mark.realtime
@@ -49,16 +48,3 @@ def test_the_summary_has_the_ratio_of_the_medians_and_its_range():
     assert [float(cell) for cell in ratio[3:6]] == [2, 4, 0.5]
     assert [float(cell) for cell in ratio[6].split("–")] == [0.25, 1.5]
     assert without[5:] == ["–", "–"]
-
-
-def test_the_page_has_a_table_for_each_run_even_if_it_was_interrupted(tmp_path):
-    lines = Lines(tmp_path / "lines")
-    for tls, rounds in (("none", [("trioquorum", 1), ("plain build", 3), ("java", 4), ("java", 4)]), ("all", [])):
-        lines.add({"machine": {"command": ["--tls", tls], "cores": 2}, "plan": Plan(tls=tls)})
-        for server, value in rounds:
-            lines.add({"workload": "get", "server": server, "round": 0, "figures": {"CPU": value}})
-    _, first, second = page([tmp_path / "lines"]).split("\n## ")
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in first.splitlines() if line.startswith("| get")]
-    assert [(row[2], float(row[5])) for row in rows] == [("trioquorum", 0.25), ("plain build", 0.75)]
-    assert "`python -m bench.production --tls all`: cores 2" in second
-    assert "| get" not in second

@@ -1,7 +1,6 @@
 """Benchmark results and the reports generated from them."""
 
 from pathlib import Path
-from xml.etree import ElementTree as ET
 
 import msgspec
 import pytest
@@ -124,42 +123,21 @@ def test_floor_relative_and_absolute_goals() -> None:
     assert [(row[3], row[5], row[-1]) for row in rows[2:]] == [("floor", "0.40", "yes"), ("–", "–", "no")]
 
 
-def test_report_writes_page_and_plots(tmp_path: Path) -> None:
-    runs = results(
-        {"rate_per_s": 50_000, "p99_ms": 1, "generator_share": 0.95}, {"rate_per_s": 9_000}, Workload(goals=GOALS)
-    )
-    runs += results({"p99_ms": 1.0}, {"p99_ms": 2.0}, Workload(measure="half"), "half-set")
-    (tmp_path / "out").mkdir()
-    (tmp_path / "out" / "others.md").write_text("# Other things\n\nText.\n")
-    files = report.write(Results([{"cores": 2, "command": ["compare"]}], runs), tmp_path / "out")
-    assert {file.name for file in files} == {
-        "README.md",
-        "throughput.svg",
-        "latency-half-set.svg",
-    }
-    page = files[0].read_text()
-    assert "50,000*" in page
-    assert "cores 2" in page
-    assert "- [Other things](others.md)" in page
-    for file in files[1:]:
-        assert f"({file.name})" in page
-        tree = ET.parse(file)
-        texts = {it.text for it in tree.iter() if it.tag.endswith("text")}
-        assert {"trioquorum", "java"} <= texts
-        for shape in tree.iter():
-            for place in ("x", "y", "x1", "y1", "cx", "cy"):
-                assert 0 <= float(shape.get(place, "0")) <= 1000
+def test_rate_that_the_generator_may_have_limited_has_a_star() -> None:
+    runs = results({"rate_per_s": 50_000, "generator_share": 0.95}, {"rate_per_s": 9_000}, Workload())
+    text = report.overview(Results([], runs))
+    assert "50,000*" in text
+    assert "9,000*" not in text
 
 
-def test_report_with_single_contestant(tmp_path: Path) -> None:
+def test_report_with_single_contestant() -> None:
     runs = [run for run in results({"rate_per_s": 5.0}, {}, Workload()) if run.contestant == report.OURS]
     found = Results([], runs)
     assert report.goals(found) == ""
     assert report.overview(found).count("\n") == 2
-    assert len(report.write(found, tmp_path)) == 2
 
 
-def test_report_has_ratio_and_note_per_comparator(tmp_path: Path) -> None:
+def test_report_has_ratio_per_comparator() -> None:
     rates = {report.OURS: 60.0, report.JAVA: 30.0, "etcd": 20.0}
     runs = [
         Run(
@@ -169,7 +147,6 @@ def test_report_has_ratio_and_note_per_comparator(tmp_path: Path) -> None:
             load_average=1,
             setup=Workload(),
             figures={"rate_per_s": rate},
-            note="it has no order" if who == "etcd" else "",
         )
         for who, rate in rates.items()
     ]
@@ -177,9 +154,6 @@ def test_report_has_ratio_and_note_per_comparator(tmp_path: Path) -> None:
     found = dict(zip(head, row, strict=False))
     assert found["trioquorum ÷ java"] == "2.00"
     assert found["trioquorum ÷ etcd"] == "3.00"
-    page = report.write(Results([], runs), tmp_path)[0].read_text()
-    assert "- etcd: it has no order." in page
-    assert "- java:" not in page
 
 
 def overview_lines(results: Results) -> list[str]:
