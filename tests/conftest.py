@@ -5,13 +5,11 @@ import signal
 import pytest
 from hypothesis import settings
 
-from tests.kit.budget import NIGHTLY
-
 pytest_plugins = [
     "tests.kit.plugins.scheduler",
     "tests.kit.plugins.retry",
     "tests.kit.plugins.skips",
-    "tests.kit.plugins.sampling",
+    "tests.kit.plugins.nightly",
     "tests.kit.plugins.large_files",
 ]
 
@@ -21,10 +19,11 @@ LONG = ("tests/browser/", "tests/compatibility/interop/", "tests/project/bench/"
 LONG_TIMEOUT_S = 900
 """The timeout of a long test. That of the others is in ``pyproject.toml``."""
 
-NIGHTLY_TIMEOUT_S = 4 * 3600
+NIGHTLY_TIMEOUT_S = 1800
 
-# An example may take long on a busy machine. Only the nightly run draws new examples.
-settings.register_profile("untimed", settings(deadline=None, derandomize=not NIGHTLY))
+# An example may take long on a busy machine. Only ops/nightly selects the profile that draws new examples.
+settings.register_profile("untimed", settings(deadline=None, derandomize=True))
+settings.register_profile("fresh", settings(deadline=None, derandomize=False))
 settings.load_profile("untimed")
 
 
@@ -45,17 +44,15 @@ def rewrite(request):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(items):
     for item in items:
         if item.nodeid.startswith(LONG) or item.get_closest_marker("nightly"):
             item.add_marker("long")
         if {"autojump_clock", "mock_clock"} & set(item.fixturenames):
             item.add_marker("mock_clock")
-        if NIGHTLY or item.get_closest_marker("long"):
-            item.add_marker(pytest.mark.timeout(NIGHTLY_TIMEOUT_S if NIGHTLY else LONG_TIMEOUT_S), append=False)
-    if not NIGHTLY:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("nightly")])
-        items[:] = [item for item in items if not item.get_closest_marker("nightly")]
+        if item.get_closest_marker("long"):
+            timeout_s = NIGHTLY_TIMEOUT_S if item.get_closest_marker("nightly") else LONG_TIMEOUT_S
+            item.add_marker(pytest.mark.timeout(timeout_s), append=False)
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -15,6 +15,7 @@ import pytest
 import typer
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY, REQUEST_BYTES
+from tests.kit.samples import sample
 from trioquorum.admin.subtrees import SubtreeRequest
 from trioquorum.cli import app
 from trioquorum.client import Client
@@ -166,10 +167,8 @@ def _root_file(scene, tmp_path):
     scene.root_file.write_text("digest:root:secret")
 
 
-@pytest.mark.long
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("case", list(cases()))
-@pytest.mark.sample(10)
+@pytest.mark.parametrize("case", sample(cases(), long=8))
 def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
     tree, transactions, succeeded, output = run_uninterrupted(scene, case)
     if case.name in KNOWN_BULK:

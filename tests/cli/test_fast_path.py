@@ -10,7 +10,6 @@ import pytest
 import typer
 from typer.main import get_command
 
-from tests.kit.budget import NIGHTLY
 from trioquorum.cli import app, commands
 from trioquorum.cli.connection import build_command
 from trioquorum.cli.fast_path import parse_arguments
@@ -28,7 +27,7 @@ def replace_body(monkeypatch, name, body):
     return command
 
 
-def command_lines(parameters, rng):
+def command_lines(parameters, rng, combinations):
     """Yield every spelling with every value, and random combinations, after the required parameters."""
     required = [word for it in parameters if it.required for word in [*(o for o in it.opts[:1] if o[0] == "-"), "1"]]
     spellings = [each for it in parameters for each in (*it.opts, *it.secondary_opts) if each.startswith("-")]
@@ -37,7 +36,7 @@ def command_lines(parameters, rng):
         yield from ([value], [*required, value])
         for spelling in spellings:
             yield [*required, *rng.choice([[spelling, value], [f"{spelling}={value}"]])]
-    for _ in range(3000 if NIGHTLY else 100):
+    for _ in range(combinations):
         parts = [[rng.choice(spellings), rng.choice(PLAIN)][: rng.randint(1, 2)] for _ in range(rng.randint(1, 3))]
         parts += [required, [rng.choice(PLAIN)] * rng.randrange(3)]
         yield [word for part in rng.sample(parts, len(parts)) for word in part]
@@ -45,12 +44,13 @@ def command_lines(parameters, rng):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(commands.FAST_COMMANDS))
-def test_accepted_command_lines_parse_as_in_typer(name, monkeypatch):
+@pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.nightly)])
+def test_accepted_command_lines_parse_as_in_typer(name, thorough, monkeypatch):
     calls = []
     command = replace_body(monkeypatch, name, lambda **given: calls.append(given))
     root, rng = get_command(app), random.Random(name)
-    lines = list(command_lines(root.commands[name].params, rng))
-    for words in lines if NIGHTLY or name in ("serve", "delete") else lines[:2] + rng.sample(lines, 60):
+    lines = list(command_lines(root.commands[name].params, rng, 3000 if thorough else 100))
+    for words in lines if thorough or name in ("serve", "delete") else lines[:2] + rng.sample(lines, 60):
         if (given := parse_arguments(command, words)) is not None:
             assert root([name, *words], standalone_mode=False) is None, words
             assert repr(sorted(given.items())) == repr(sorted(calls[-1].items())), words

@@ -22,7 +22,7 @@ import pytest
 from tests.client import cells
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
 from tests.kit.processes import wait_until
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from trioquorum.client import Acl, Code, Perm, RequestFailed, blocking
 from trioquorum.testing import ZooKeeper
 
@@ -242,7 +242,7 @@ def judge_shared(scenario, outcome, path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", a_few(FAULTS, [partitioned_follower]), ids=lambda fault: fault.__name__)
+@pytest.mark.parametrize("fault", sample(FAULTS, quick=[partitioned_follower]), ids=lambda fault: fault.__name__)
 @pytest.mark.timeout(180)
 def test_every_recipe_on_every_backend(fault, tmp_path):
     failures = []
@@ -314,7 +314,7 @@ def server():
         yield zookeeper, operator
 
 
-@pytest.mark.parametrize("name", a_few((*EXCLUSIVE, *SHARED), ["lock", "put"]))
+@pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), quick=["lock", "put"]))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_lost_reply_at_each_request(backend, name, server, request, monkeypatch):
     monkeypatch.setattr("trioquorum.client.dialer.RECONNECT_DELAY_MS_MIN", 0)

@@ -9,8 +9,8 @@ import trio
 from kazoo.client import KazooClient
 
 from tests.client.test_lease import simulated
-from tests.kit.budget import NIGHTLY
 from tests.kit.processes import wait_until
+from tests.kit.samples import sample
 from trioquorum.client import TimedOut, blocking, recipes
 
 realtime = pytest.mark.realtime
@@ -100,8 +100,10 @@ def test_the_lowest_count_applies_while_its_holder_remains(names, client, path, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", OURS if NIGHTLY else [("lock", "kazoo"), ("two leases", "curator")], ids="-".join)
-def test_racing_recipes_neither_overlap_nor_deadlock(first):
+@pytest.mark.parametrize(("kind", "names"), sample(OURS, quick=[("lock", "kazoo"), ("two leases", "curator")], long=0))
+def test_racing_recipes_neither_overlap_nor_deadlock(kind, names):
+    first = (kind, names)
+
     async def scene(ensemble, leader, follower, other):
         async def hold(client, path, recipe, delay_s):
             await trio.sleep(delay_s)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.client.cells import BACKENDS
 from tests.client.ownership_model import Program, shorten_waits
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from trioquorum.client import blocking
 from trioquorum.client.ownership import to_release
 from trioquorum.client.recipes.handles import get_hold
@@ -12,11 +12,11 @@ from trioquorum.client.recipes.handles import get_hold
 pytestmark = pytest.mark.realtime
 
 BATCH = 25
-BATCHES = 67 if NIGHTLY else 2
-"""The nightly run has 5,025 programs."""
+BATCHES = 67
+"""All batches on all backends are 5,025 programs."""
 
 
-@pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.parametrize("batch", sample(range(BATCHES), quick=[0, 1], long=0))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_generated_programs_follow_the_model(backend, batch, server, client, monkeypatch):
     shorten_waits(monkeypatch)

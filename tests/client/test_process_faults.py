@@ -15,7 +15,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import anyio
@@ -25,9 +25,8 @@ import trio
 import trioquorum
 from tests.client import servers
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
-from tests.kit.budget import NIGHTLY
 from tests.kit.processes import wait_until
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from trioquorum.client import Code, SessionExpiredError, blocking, clock, recipes
 from trioquorum.testing import ZooKeeper
 from trioquorum.wire.records import Op, PathRequest
@@ -36,7 +35,6 @@ pytestmark = pytest.mark.realtime
 
 SOON_S = 30
 PACKAGE = str(Path(trioquorum.__file__).parent)
-sample = partial(a_few, others=pytest.mark.nightly)
 
 
 @pytest.fixture(scope="module", params=["one", servers.KINDS[-1]])
@@ -158,7 +156,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("name", sample(EXCLUSIVE, ["lock"]))
+@pytest.mark.parametrize("name", sample(EXCLUSIVE, quick=["lock"], long=0))
 @pytest.mark.parametrize("way", WAYS)
 def test_a_znode_outlasts_every_thread_that_works_under_it(way, name, hosts, operator, monkeypatch):
     monkeypatch.setattr("trioquorum.client.lifecycle.CLOSE_TIMEOUT_MS", 200)
@@ -315,9 +313,11 @@ INTERRUPTED = {
 }
 
 
-@pytest.mark.parametrize("name", sample(INTERRUPTED, ["lock", "election"]))
+@pytest.mark.parametrize(
+    ("name", "every_line"), [("lock", False), ("election", False), *sample(product(INTERRUPTED, [True]), long=0)]
+)
 @pytest.mark.slow
-def test_an_interrupt_at_any_line_leaves_nothing_behind(name, hosts, operator):
+def test_an_interrupt_at_any_line_leaves_nothing_behind(name, every_line, hosts, operator):
     with blocking.Client(hosts) as client:
         thread, kept = client._shared.running(), []
         session = thread.client.shared_session
@@ -332,7 +332,7 @@ def test_an_interrupt_at_any_line_leaves_nothing_behind(name, hosts, operator):
         lines = attempt()
         first_and_last = {*{line: at for at, line in enumerate(lines)}.values(), *map(lines.index, lines)}
         assert len(first_and_last) > 40
-        for at in range(len(lines)) if NIGHTLY else sorted(first_and_last):
+        for at in range(len(lines)) if every_line else sorted(first_and_last):
             traced = attempt(at)
             deadline = time.monotonic() + SOON_S
             while left := leftovers():
@@ -350,7 +350,7 @@ def test_the_session_clock_is_the_one_that_counts_suspend():
     assert clock.elapsed_s.args == (time.CLOCK_BOOTTIME,)
 
 
-@pytest.mark.parametrize("name", sample(EXCLUSIVE, ["lock"]))
+@pytest.mark.parametrize("name", sample(EXCLUSIVE, quick=["lock"], long=0))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_nothing_is_valid_after_a_suspend(backend, name, hosts, operator, monkeypatch, caplog):
     real, asleep_s, seen, path = clock.elapsed_s, [], [], prepare(operator, name)
@@ -382,7 +382,7 @@ def test_nothing_is_valid_after_a_suspend(backend, name, hosts, operator, monkey
     assert "this process was busy, paused or suspended" in caplog.text
 
 
-@pytest.mark.parametrize("name", sample(EXCLUSIVE, ["lock"]))
+@pytest.mark.parametrize("name", sample(EXCLUSIVE, quick=["lock"], long=0))
 @pytest.mark.parametrize("timeouts_ms", [(5_000, 10_000), (10_000, 5_000)], ids=["up", "down"])
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_the_lease_relies_on_the_lowest_granted_timeout(backend, timeouts_ms, name, hosts, operator):
@@ -443,12 +443,22 @@ class RefusingProxy:
         return frame[:12] + struct.pack(">i", self.code) if frame[:4] in self._refused else frame
 
 
-@pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), ["leader_only"]))
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_a_transient_refusal_of_any_request_is_retried(backend, name, hosts, operator, monkeypatch, caplog):
+REFUSALS = (Code.SYSTEMERROR, Code.THROTTLEDOP, Code.NOTREADONLY)
+
+
+@pytest.mark.parametrize(
+    ("backend", "code", "name"),
+    sample(
+        product(BACKENDS, REFUSALS, (*EXCLUSIVE, *SHARED)),
+        quick=[(backend, code, "leader_only") for backend, code in zip(BACKENDS, REFUSALS, strict=True)],
+        long=0,
+    ),
+)
+def test_a_transient_refusal_of_any_request_is_retried(backend, code, name, hosts, operator, monkeypatch, caplog):
     monkeypatch.setattr("trioquorum.client.failures.BACKOFF_S_MIN", 0.001)
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", float("inf"))
-    proxy, codes = RefusingProxy(hosts), (Code.SYSTEMERROR, Code.THROTTLEDOP, Code.NOTREADONLY)
+    proxy = RefusingProxy(hosts)
+    proxy.code = code
 
     async def refuse(api, number):
         path, turns = prepare(operator, name), []
@@ -467,11 +477,10 @@ def test_a_transient_refusal_of_any_request_is_retried(backend, name, hosts, ope
         return was_refused
 
     async def main(api):
-        for proxy.code in codes if NIGHTLY else [codes[BACKENDS.index(backend)]]:
-            for number in count(1):
-                if not await refuse(api, number):
-                    break
-            assert f"will be retried: {proxy.code.name}" in caplog.text
+        for number in count(1):
+            if not await refuse(api, number):
+                break
+        assert f"will be retried: {code.name}" in caplog.text
 
     run_on(backend, proxy.hosts, main)
 

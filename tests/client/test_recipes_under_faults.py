@@ -1,12 +1,13 @@
 """The recipes keep their guarantees under faults, and the fault scenarios detect planted bugs."""
 
 from functools import partial
+from itertools import product
 
 import pytest
 import trio
 
 from tests.client.fault_scenarios import SCENES, play
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from trioquorum.client import lease, recipes
 from trioquorum.client.recipes import barriers, counters, locks, members, places, queues, retry, waiters
 from trioquorum.errors import Code, leaves
@@ -18,15 +19,12 @@ SEEDS = 4
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", a_few(SCENES, ("lock",)))
+@pytest.mark.parametrize("name", sample(SCENES, quick=["lock"]))
 def test_recipe_invariants_hold_under_faults(name):
     play(0, SCENES[name])
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(1, SEEDS))
-@pytest.mark.parametrize("name", SCENES)
-@pytest.mark.sample(6)
+@pytest.mark.parametrize(("name", "seed"), sample(product(SCENES, range(1, SEEDS)), long=2))
 def test_recipe_invariants_hold_across_seeds(name, seed):
     play(seed, SCENES[name])
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.budget import NIGHTLY
 from trioquorum.config.zookeeper.jaas import parse_jaas
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
@@ -85,8 +84,9 @@ def dump(text):
 
 @pytest.mark.long
 @pytest.mark.realtime
-def test_parser_matches_jdk_on_generated_files(tmp_path):
-    texts = [generate(random.Random(seed)) for seed in range(30_000 if NIGHTLY else 2000)]
+@pytest.mark.parametrize("count", [2000, pytest.param(30_000, marks=pytest.mark.nightly)])
+def test_parser_matches_jdk_on_generated_files(count, tmp_path):
+    texts = [generate(random.Random(seed)) for seed in range(count)]
     for number, text in enumerate(texts):
         (tmp_path / str(number)).write_bytes(text.encode())
     options = ["-XX:TieredStopAtLevel=1", *(f"-D{name}={value}" for name, value in PROPERTIES.items())]

@@ -5,7 +5,6 @@ import itertools
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
 from trioquorum.config import load_peers_toml
 from trioquorum.config.zookeeper import rewriting
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
@@ -89,11 +88,12 @@ CHANGES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("dynamic", [None, "members"])
 @pytest.mark.parametrize("begin", STARTS)
-async def test_server_without_data_restarts_in_the_same_state(begin, dynamic, tmp_path, monkeypatch):
+@pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.nightly)])
+async def test_server_without_data_restarts_in_the_same_state(begin, dynamic, thorough, tmp_path, monkeypatch):
     monkeypatch.setattr(rewriting, "flush_path", lambda path: None)
     static, line = STARTS[begin]
     for number, changes in enumerate(itertools.permutations(CHANGES.values(), 2)):
-        if number % 5 != list(STARTS).index(begin) and not NIGHTLY:
+        if number % 5 != list(STARTS).index(begin) and not thorough:
             continue
         (tmp_path / str(number)).mkdir()
         file = write_files(tmp_path / str(number), f"{line}\n{OTHERS}", static, dynamic)

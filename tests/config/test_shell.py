@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from trioquorum.config.zookeeper.shell import UNKNOWN, Shell
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
@@ -185,9 +185,10 @@ def generate_word(rng, depth, *, quoted=False, commands=False):
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("commands", [False, True])
-def test_generated_words_are_scanned_like_bash(tmp_path, commands):
-    count = (20_000 if NIGHTLY else 1000) // (20 if commands else 1)
+@pytest.mark.parametrize(
+    ("commands", "count"), [(False, 1000), (True, 50), *sample([(False, 20_000), (True, 1000)], long=0)]
+)
+def test_generated_words_are_scanned_like_bash(tmp_path, commands, count):
     words = [generate_word(random.Random(seed), 4, commands=commands) for seed in range(count)]
     file = tmp_path / "words.sh"
     file.write_text("S=s E=\n" + "".join(f"V{n}={word}\n" for n, word in enumerate(words)))
@@ -227,10 +228,10 @@ def test_unsupported_lines_are_rejected(tmp_path, template):
 
 
 @pytest.mark.realtime
-@pytest.mark.long
-def test_generated_scripts_agree_with_bash_or_are_refused(tmp_path):
+@pytest.mark.parametrize("batch", sample(range(25), long=[0]))
+def test_generated_scripts_agree_with_bash_or_are_refused(batch, tmp_path):
     compared = 0
-    for seed in range(10_000 if NIGHTLY else 400):
+    for seed in range(400 * batch, 400 * batch + 400):
         rng = random.Random(seed)
         templates = rng.choices(EVALUATED * 4 + NOT_EVALUATED + list(map(as_template, UNRELATED)), k=rng.randint(2, 4))
         write(tmp_path, [(rng.choice(CONTEXTS), template) for template in templates])

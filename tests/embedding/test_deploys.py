@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tests.embedding.deployment import deploy
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 
 OLD_HOSTS, NEW_HOSTS = "bdfhj", "acegi"
 """Interleaved, so that a new host changes the sort order."""
@@ -60,7 +60,7 @@ def all_cases():
                 yield case
 
 
-def sample(count, seed):
+def draw(count, seed):
     """Draw cases evenly over the faults and the emptied directories."""
     rng, groups = random.Random(seed), {}
     for case in all_cases():
@@ -132,16 +132,17 @@ class Rollout:
             service.network.heal_all()
 
 
-QUICK = sample(2, seed=1)
+QUICK = draw(2, seed=1)
 REGRESSIONS = (
     "3-keep2-add1-newcomers-first-empty_one-rollback2-stopped",  # Two elected voters wait for each other.
     "2-keep0-add1-at-once-empty_one-none0-restarted",  # An emptied, unlisted voter is needed for the quorum.
 )
-LONG = [*sample(1500 if NIGHTLY else 10, seed=2), *(each for each in all_cases() if str(each) in REGRESSIONS)]
+DRAWN = draw(1500, seed=2)
+LONG = [*DRAWN[:10], *(each for each in all_cases() if str(each) in REGRESSIONS)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", [*QUICK, *(pytest.param(each, marks=pytest.mark.long) for each in LONG)], ids=str)
+@pytest.mark.parametrize("case", sample(dict.fromkeys([*QUICK, *LONG, *DRAWN]), quick=QUICK, long=LONG), ids=str)
 async def test_deploy_keeps_one_leader_rising_tokens_and_all_writes(case, autojump_clock):
     rollout = Rollout(case)
     async with deploy(rollout.old, str(case), found_with_all=rollout.found_with_all) as service:

@@ -15,15 +15,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.budget import NIGHTLY
 from tests.kit.processes import free_ports, wait_until
+from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.timeout(240)]
 
 TROUBLES = ("descriptors", "threads", "computing", "full", "read-only", "resolver")
 TROUBLE_S = 5
 WITHIN_S = 60
-RECOVERY_S = 10 if NIGHTLY else WITHIN_S
+RECOVERY_S = 10
+"""The bound of the nightly cases. The case that CI runs gets ``WITHIN_S``, because other tests load the machine."""
+
+CASES = list(product(TROUBLES, ("leader", "follower", "all"), (1, 2), [RECOVERY_S]))
 
 
 class Worker:
@@ -76,9 +79,10 @@ def wait_healthy(workers, timeout_s):
     return found
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(("trouble", "victim", "count"), list(product(TROUBLES, ("leader", "follower", "all"), (1, 2))))
-def test_the_cluster_recovers_from_trouble_in_its_host_processes(trouble, victim, count, tmp_path):
+@pytest.mark.parametrize(
+    ("trouble", "victim", "count", "recovery_s"), [("descriptors", "leader", 1, WITHIN_S), *sample(CASES, long=0)]
+)
+def test_the_cluster_recovers_from_trouble_in_its_host_processes(trouble, victim, count, recovery_s, tmp_path):
     folders = {f"app-{n}.test:{port}": tmp_path / f"app-{n}" for n, port in enumerate(free_ports(3))}
     with ExitStack() as stack:
         for folder in folders.values():
@@ -108,7 +112,7 @@ def test_the_cluster_recovers_from_trouble_in_its_host_processes(trouble, victim
         for folder in folders.values():
             (folder / "ballast").unlink(missing_ok=True)
         began = time.monotonic()
-        states = [*wait_healthy(workers, RECOVERY_S), *ended]
+        states = [*wait_healthy(workers, recovery_s), *ended]
         expired = sum(each["states"].count("expired") for each in states)
         print(f"recovered in {time.monotonic() - began:.1f} s; {expired} sessions expired;", end=" ")
         print(f"{sum(each['quorum'] for each in during)} of {len(workers)} workers had a quorum meanwhile")

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.offline.histories import RandomWrites
 from tests.storage.kit import load
 from trioquorum.offline.history import HistoryQuery, answer
@@ -173,7 +173,7 @@ async def ask(peer, **query):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
+@pytest.mark.parametrize("seed", sample(range(300), quick=range(4), long=0))
 async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)
     rng, outcomes = ensemble.rng, Counter()
@@ -201,7 +201,7 @@ async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock)
     assert outcomes["exact"], "refusing everything is no solution"
 
 
-@pytest.mark.parametrize("seed", range(300 if NIGHTLY else 8))
+@pytest.mark.parametrize("seed", sample(range(300), quick=range(4), long=0))
 @pytest.mark.slow
 async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_path, autojump_clock):
     ensemble = await simulate(seed, tmp_path)

@@ -7,7 +7,6 @@ from random import Random
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
 from tests.kit.frame_client import session, sync
 from tests.kit.raw_clients import PING, connect_frame, create, exists, request, set_data, text
 from tests.robustness.fuzz.desk import Desk
@@ -74,11 +73,12 @@ async def pipeline(ensemble, peer, directory, batches):
 @pytest.mark.slow
 @pytest.mark.parametrize("request_max", [0, 1, 3])
 @pytest.mark.parametrize("role", ["leader", "follower"])
-async def test_pipelined_requests_are_answered_in_order(role, request_max, autojump_clock):
+@pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.nightly)])
+async def test_pipelined_requests_are_answered_in_order(role, request_max, thorough, autojump_clock):
     rng = Random(f"{role}{request_max}")
     triples = list(itertools.product(KINDS, repeat=3))
-    batches = [("create", "list", "exists"), *(triples if NIGHTLY else rng.sample(triples, 30))]
-    batches += [rng.choices(KINDS, k=10) for _ in range(60 if NIGHTLY else 3)]
+    batches = [("create", "list", "exists"), *(triples if thorough else rng.sample(triples, 30))]
+    batches += [rng.choices(KINDS, k=10) for _ in range(60 if thorough else 3)]
     throttles, settings = Throttles(request_max=request_max), Settings(acls_checked_early=request_max == 3)
     async with open_ensemble(MemoryNetwork(), limits=LIMITS, throttles=throttles, settings=settings) as ensemble:
         leader = await ensemble.wait_serving()

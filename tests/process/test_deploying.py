@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.samples import sample
 from tests.tools.backup.test_commands import lay_out
 from trioquorum.tools.local.ensemble import free_ports
 
@@ -171,12 +172,8 @@ def test_entrypoint_runs_given_command():
     assert done.stdout == b"here\n"
 
 
-@pytest.mark.parametrize(
-    "moment_ms",
-    [0, 10, 50, 300, 1200, *(pytest.param(each, marks=pytest.mark.long) for each in range(100, 2001, 50))],
-)
+@pytest.mark.parametrize("moment_ms", sample([0, 10, *range(50, 2001, 50)], quick=[0, 10, 50, 300, 1200], long=6))
 @pytest.mark.slow
-@pytest.mark.sample(12)
 def test_sigterm_stops_container_at_any_time(tmp_path, moment_ms):
     """As PID 1 of a namespace, the process would ignore signals for which it has no handler."""
     first = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"] if may_unshare() else []

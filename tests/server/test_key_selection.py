@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from tests.kit.budget import NIGHTLY
 from tests.kit.certificates import Authority
+from tests.kit.samples import sample
 from tests.server.test_key_stores import shake_hands
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
@@ -99,11 +99,12 @@ def rank(name, purpose):
 
 
 @pytest.fixture(scope="module")
-def jdk(tmp_path_factory):
-    """The directory with all stores, their descriptions, the JDK's selections, and the certificates' names."""
+def jdk(request, tmp_path_factory):
+    """The directory with one batch of stores, their descriptions, the JDK's selections, and the certificates' names."""
+    first = 150 * getattr(request, "param", 0)
     directory = tmp_path_factory.mktemp("stores")
     keys, names = write_certificates(directory)
-    stores = [generate_store(seed, keys) for seed in range(3000 if NIGHTLY else 150)]
+    stores = [generate_store(seed, keys) for seed in range(first, first + 150)]
     fixed = {"renewed": ("root-valid-any", "root-future-any"), "split": ("root-valid-client", "root-valid-server")}
     for file, pair in fixed.items():
         stores.append([file, "PKCS12", "NONE", "secret", *(f"key:{name}:root" for name in pair), "trust:root"])
@@ -116,7 +117,7 @@ def jdk(tmp_path_factory):
 
 
 @needs_jdk
-@pytest.mark.long
+@pytest.mark.parametrize("jdk", sample(range(20), long=[0]), indirect=True)
 @pytest.mark.realtime
 def test_selection_matches_the_jdk_on_generated_stores(jdk):
     directory, stores, selections, names = jdk

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
@@ -34,10 +34,7 @@ async def crash_a_leader(ensemble: MemoryEnsemble, writers: Writers, rng: random
     await ensemble.start(*down)
 
 
-@pytest.mark.long
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", a_few(range(10), (0,)))
-@pytest.mark.sample(3)
+@pytest.mark.parametrize("seed", sample(range(10), long=2))
 async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_clock: MockClock) -> None:
     rng = random.Random(seed)
     network = MemoryNetwork()

@@ -6,7 +6,7 @@ from collections import Counter
 import msgspec
 import pytest
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.plan import Fault
 from trioquorum.simulator.simulation import simulate
@@ -24,12 +24,11 @@ def plan_of(seed, peers):
     return msgspec.structs.replace(plan, faults=faults, groups=())
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("peers", [3, 5])
-def test_damaged_minority_heals_without_wiping_a_disk(peers):
+@pytest.mark.parametrize("batch", sample(range(20), long=[0]))
+def test_damaged_minority_heals_without_wiping_a_disk(peers, batch):
     counts = Counter()
-    for seed in range(60 if NIGHTLY else 3):
+    for seed in range(3 * batch, 3 * batch + 3):
         report = simulate(plan_of(seed, peers))
         assert report.failure is None, f"seed {seed}: {report.failure}"
         counts.update(report.counts)

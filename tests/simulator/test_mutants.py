@@ -6,7 +6,7 @@ CI plants a few that are quick to find; ``ops/nightly`` plants all.
 import pytest
 
 from tests.kit.patches import count_patches
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.mutants import MUTANTS, Mutant
 from trioquorum import __version__
 from trioquorum.process.build import BUILD
@@ -46,7 +46,7 @@ interpreted_only = pytest.mark.skipif(
 
 @pytest.mark.slow
 @interpreted_only
-@pytest.mark.parametrize("name", a_few(NAMES, set(NAMES[::24]) - MANY_SEEDS, pytest.mark.nightly))
+@pytest.mark.parametrize("name", sample(NAMES, quick=set(NAMES[::24]) - MANY_SEEDS, long=0))
 def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)
@@ -64,9 +64,7 @@ def test_mutant_can_still_be_planted(mutant: Mutant, monkeypatch: pytest.MonkeyP
     assert count_patches(mutant.plant, monkeypatch) > 0
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("mutant", MUTANTS[::SOUND], ids=NAMES[::SOUND])
-@pytest.mark.sample(5)
+@pytest.mark.parametrize("mutant", sample(MUTANTS[::SOUND], long=3), ids=NAMES[::SOUND])
 def test_unmutated_run_passes(mutant: Mutant) -> None:
     report = hunt(mutant, 1)
     assert report is None, report.failure

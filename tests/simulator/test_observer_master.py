@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from tests.kit.frame_client import session, slow_disks, sync
 from tests.kit.raw_clients import OPEN_ACL, buffer, create, get_data, request, set_data, text
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import Settings
 from trioquorum.errors import Code
@@ -363,7 +363,7 @@ async def test_one_follower_serves_many_observers(autojump_clock: MockClock) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", a_few(range(3), (0,)))
+@pytest.mark.parametrize("seed", sample(range(3), quick=[0], long=0))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Followers, leaders and observers crash and are cut off while clients of observers write."""
 

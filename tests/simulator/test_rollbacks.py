@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.removals import interpreted_only
 from trioquorum.invariants import InvariantViolation
 from trioquorum.peer import history_guard
@@ -25,7 +25,7 @@ def run_phase(seed, java=(), **settings):
     return counts
 
 
-@pytest.mark.parametrize("seed", range(200 if NIGHTLY else 4))
+@pytest.mark.parametrize("seed", sample(range(200), quick=range(4), long=0))
 def test_both_rules_hold(seed):
     counts = run_phase(seed, java=((), (), (1,), (2, 3))[seed % 4])
     assert counts["disks rolled back"] + counts["disks swapped"] >= rollbacks.ROUNDS

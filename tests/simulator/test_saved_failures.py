@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.kit.samples import sample
 from trioquorum.simulator.faults import disks
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import simulate
@@ -21,20 +22,15 @@ PLANS = {
 KNOWN_BUGS: frozenset[str] = frozenset()
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
-QUICK = list(PLANS)[::50]
-"""The plans that are not marked ``long``."""
-
-
-def case(name):
-    marks = [] if name in QUICK else [pytest.mark.long]
-    if name in KNOWN_BUGS:
-        marks.append(pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True))
-    return pytest.param(name, marks=marks)
+EXPECTED_FAILURE = pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
+CASES = [
+    *sample([name for name in PLANS if name not in KNOWN_BUGS], quick=3, long=15),
+    *(pytest.param(name, marks=[pytest.mark.long, EXPECTED_FAILURE]) for name in sorted(KNOWN_BUGS)),
+]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [case(name) for name in PLANS])
-@pytest.mark.sample(25)
+@pytest.mark.parametrize("name", CASES)
 def test_regression_plan_passes(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure

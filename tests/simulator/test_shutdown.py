@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from tests.kit.processes import free_ports
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import connect_tcp
 from trioquorum.config import PeerSpec, ServerConfig, standalone
@@ -79,7 +79,7 @@ def assert_silent(network: MemoryNetwork) -> None:
     assert network._wires == {}
 
 
-@pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
+@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
 async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clock: MockClock) -> None:
     remains = Remains()
     network = MemoryNetwork()
@@ -105,14 +105,14 @@ async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
-@pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
+@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
 async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
-@pytest.mark.parametrize("moment", a_few(MOMENTS, MOMENTS[::4]))
+@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
 async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=True)
 

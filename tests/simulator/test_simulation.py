@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.mutants import MUTANTS
 from trioquorum.events import Committed, Proposed
 from trioquorum.invariants import InvariantViolation
@@ -52,8 +52,7 @@ def simulated_by(python: str, seed: int, hash_seed: str, prelude: str = "") -> s
 
 
 @pytest.mark.long
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", a_few((1, 7), (1,)))
+@pytest.mark.parametrize("seed", [1, 7])
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     report = simulate(Choice(safety_s=4.0).plan(seed), hashed=True)
     here = f"{report.digest} {report.steps} {report.calls} {report.failure}\n"
@@ -89,8 +88,7 @@ def test_different_seeds_give_different_runs() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", a_few(KINDS, KINDS[::8]))
-@pytest.mark.sample(16)
+@pytest.mark.parametrize("kind", sample(KINDS, quick=KINDS[::8], long=16))
 def test_run_survives_each_fault_kind(kind: str) -> None:
     choice = Choice(kinds=(kind,), peers=3, safety_s=6.0, workloads=("register",))
     plans = (choice.plan(seed) for seed in range(10_000))

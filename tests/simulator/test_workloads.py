@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.simulator.workload_context import leader_crash, perform
 from trioquorum.client import State
 from trioquorum.simulator.history import StateChange
@@ -17,8 +17,7 @@ QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", a_few(NAMES, QUICK[::8]))
-@pytest.mark.sample(4)
+@pytest.mark.parametrize("name", sample(NAMES, quick=QUICK[::8], long=4))
 def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     history, _ = seeded.run(1, perform, ALL_WORKLOADS[name], 1)
     calls = list(history.all_calls())
@@ -31,7 +30,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", a_few(NAMES, QUICK[1::4]))
+@pytest.mark.parametrize("name", sample(NAMES, quick=QUICK[1::4]))
 def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)
     states = [it.state for record in history.sessions for it in record.seen if isinstance(it, StateChange)]

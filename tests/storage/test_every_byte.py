@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.storage.damage import DIRECTORIES, Directory, changed, packed, packed_by_snappy, purged
 from tests.storage.kit import content, image, load
 from trioquorum.errors import StorageError
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 STEP = 7
 
 directories = pytest.mark.parametrize("name", DIRECTORIES)
-every = pytest.mark.parametrize("every", a_few((STEP, 1), (STEP,)))
+every = pytest.mark.parametrize("every", sample((STEP, 1), quick=[STEP], long=0))
 
 
 def cuts(data: bytes) -> list[bytes]:
@@ -45,7 +45,7 @@ async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: in
         assert outcomes.keys() <= allowed, file
 
 
-@pytest.mark.parametrize("name", a_few(DIRECTORIES, ("three_logs", "packed_by_snappy", "zookeepers")))
+@pytest.mark.parametrize("name", sample(DIRECTORIES, quick=("three_logs", "packed_by_snappy", "zookeepers")))
 async def test_every_truncation_is_detected_or_leaves_prefix(name: str) -> None:
     """Truncating the last log between two records gives an earlier valid log, which cannot be detected.
 

@@ -1,7 +1,10 @@
 """The fixtures work whatever a test does to its own process, and whichever fixture it is the first to use."""
 
+from itertools import product
+
 import pytest
 
+from tests.kit.samples import sample
 from tests.testing.test_pytest_plugin import run
 from trioquorum.testing import ZooKeeper
 
@@ -56,9 +59,10 @@ def test_later(zookeeper_ensemble, zookeeper_session):
 """
 
 
-@pytest.mark.parametrize("fixture", ["zookeeper", "zookeeper_ensemble", "zookeeper_session"])
-@pytest.mark.parametrize("alteration", ALTERATIONS)
-@pytest.mark.sample(4)
+@pytest.mark.parametrize(
+    ("alteration", "fixture"),
+    sample(product(ALTERATIONS, ["zookeeper", "zookeeper_ensemble", "zookeeper_session"]), long=4),
+)
 def test_altered_process_affects_no_server(tmp_path, alteration, fixture):
     output = run(
         tmp_path, TESTS.format(alteration=ALTERATIONS[alteration], fixture=fixture), "-p", "pyfakefs.pytest_plugin"

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.interop.crash_points import ANY_MOMENT, WAITING, crash, some
-from tests.kit.budget import NIGHTLY
 from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of, wait_until
@@ -20,8 +19,6 @@ pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
 # ----------------------------------------------------------------------------------------------------------------------
 # kill -9 under load: every acknowledged write is there afterwards, on every peer, and all trees are equal.
-
-KILLS = 20 if NIGHTLY else 8
 
 
 def trees(ensemble: Ensemble) -> dict[int, dict[str, object]]:
@@ -56,11 +53,12 @@ def restart(ensemble: Ensemble, load: Load, i: int) -> None:
         ensemble.wait_serving()
 
 
-def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble) -> None:
+@pytest.mark.parametrize("kills", [8, pytest.param(20, marks=pytest.mark.nightly)])
+def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble, kills: int) -> None:
     rng = random.Random(20)
     fresh.start().wait_serving()
     with Load(fresh) as load:
-        for _ in range(KILLS):
+        for _ in range(kills):
             progress(load, 100)
             killed = fresh.leader()
             fresh.kill(killed)

@@ -5,7 +5,6 @@ import gc
 import pytest
 
 from tests.compatibility.interop.test_crashes import check_all, progress, restart
-from tests.kit.budget import NIGHTLY
 from tests.kit.certificates import Authority
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, free_ports, mode, wait_until
@@ -50,11 +49,12 @@ ENSEMBLES = [
 # kazoo leaves the socket of a failed TLS connection to the garbage collector.
 @pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning")
 @pytest.mark.parametrize("create", ENSEMBLES)
-def test_no_write_is_lost(create, tmp_path):
+@pytest.mark.parametrize("rounds", [1, pytest.param(5, marks=pytest.mark.nightly)])
+def test_no_write_is_lost(create, rounds, tmp_path):
     with create(tmp_path).start() as ensemble:
         ensemble.wait_serving()
         with Load(ensemble) as load:
-            for _ in range(5 if NIGHTLY else 1):
+            for _ in range(rounds):
                 progress(load)
                 ensemble.kill(leader := ensemble.leader())
                 progress(load)

@@ -22,6 +22,7 @@ from tests.kit.java_files import CONFIG, PROPERTIES, Judgement, Nodes, dump, jud
 from tests.kit.killable_client import DoomedClient
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, free_ports, wait_until
+from tests.kit.samples import sample
 from tests.kit.zookeepers import Kind, Zookeeper, java_missing
 from tests.storage.kit import seen_tree
 from trioquorum.client import connect_tcp
@@ -211,8 +212,7 @@ WORKLOADS: list[Callable[[Scene], None]] = [
 ]
 
 
-@pytest.mark.parametrize("workload", WORKLOADS, ids=lambda workload: workload.__name__)
-@pytest.mark.sample(4)
+@pytest.mark.parametrize("workload", sample(WORKLOADS, long=4), ids=lambda workload: workload.__name__)
 def test_java_loads_files_of_killed_server(
     workload: Callable[[Scene], None], standalone: Zookeeper, tmp_path: Path
 ) -> None:

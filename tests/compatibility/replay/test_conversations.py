@@ -13,7 +13,7 @@ import pytest
 
 from tests.compatibility.replay.conversation import hold, load
 from tests.kit.processes import free_ports
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.kit.zookeepers import Zookeeper
 
 pytestmark = pytest.mark.realtime
@@ -22,7 +22,9 @@ SCENARIOS: Final = sorted((Path(__file__).parent / "recorded").glob("*.jsonl.gz"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", a_few(SCENARIOS, SCENARIOS[::4]), ids=lambda path: path.name.partition(".")[0])
+@pytest.mark.parametrize(
+    "scenario", sample(SCENARIOS, quick=SCENARIOS[::4]), ids=lambda path: path.name.partition(".")[0]
+)
 def test_responses_match_zookeeper_recording(scenario: Path, tmp_path: Path) -> None:
     events = load(scenario)
     settings = next(events)

@@ -16,6 +16,7 @@ import pytest
 
 from tests.compatibility.replay.conversation import hold, load
 from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.samples import sample
 from tests.kit.zookeepers import Zookeeper
 
 pytestmark = pytest.mark.realtime
@@ -112,9 +113,7 @@ def running(settings: dict[str, Any], folder: Path) -> Iterator[Servers]:
         servers.kill()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.sample(6)
+@pytest.mark.parametrize("scenario", sample(SCENARIOS, long=6))
 def test_responses_match_zookeeper_recording(scenario: str, tmp_path: Path) -> None:
     events = load(RECORDED / f"{scenario}.jsonl.gz")
     with running(next(events), tmp_path) as servers:

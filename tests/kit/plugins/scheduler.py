@@ -37,6 +37,7 @@ def _seeded_scheduler(request):
 def pytest_runtest_makereport(item):
     report = yield
     if report.failed:
-        command = ["ops/test", f"--randomly-seed={seed_of(item.config)}", item.nodeid]
+        nightly = ["--nightly"] if item.get_closest_marker("nightly") else []
+        command = ["ops/test", *nightly, f"--randomly-seed={seed_of(item.config)}", item.nodeid]
         report.sections.append(("reproduce with", shlex.join(command)))
     return report

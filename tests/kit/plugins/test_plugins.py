@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.plugins.nightly import select_slice
+
 pytestmark = pytest.mark.realtime
 
 ROOT = Path(__file__).parents[3]
-CONFIG = "[pytest]\ntrio_mode = true\nmarkers = realtime\n"
+CONFIG = "[pytest]\ntrio_mode = true\nmarkers =\n realtime\n long\n nightly\n"
 PLUGINS = 'pytest_plugins = ["tests.kit.plugins.scheduler", "tests.kit.plugins.retry", "tests.kit.plugins.skips"]\n'
 
 ORDER = """
@@ -143,30 +145,34 @@ def test_skipped_module_fails_in_ci(run):
 
 MATRIX = """
 import pytest
+from tests.kit.samples import sample
 
-LONG = [pytest.param(number, marks=pytest.mark.long) for number in range(20)]
-
-@pytest.mark.sample(3)
-@pytest.mark.parametrize("case", [*LONG, "quick", pytest.param("known", marks=[pytest.mark.long, pytest.mark.xfail])])
+@pytest.mark.parametrize("case", sample(range(20), quick=[0], long=3))
 def test_matrix(case):
     pass
 """
 
 
 @pytest.mark.slow
-def test_only_ci_samples_a_matrix(run, monkeypatch):
-    def selected(*options, ci):
-        result = run(MATRIX, "-p", "tests.kit.plugins.sampling", "--collect-only", "-q", *options, ci=ci)
-        return set(re.findall(r"test_matrix\[(\w+)\]", result.stdout))
+def test_nightly_cases_run_only_on_request_and_slices_partition_them(run):
+    def selected(*options):
+        result = run(MATRIX, "-p", "tests.kit.plugins.nightly", "--collect-only", "-q", *options)
+        return sorted(map(int, re.findall(r"test_matrix\[(\d+)\]", result.stdout)))
 
-    monkeypatch.delenv("TRIOQUORUM_NIGHTLY", raising=False)
-    sample = selected(ci="1")
-    assert len(sample) == 5
-    assert sample > {"quick", "known"}
-    assert selected("--randomly-seed=7", ci="1") == sample
-    assert len(selected(ci="")) == 22
-    monkeypatch.setenv("TRIOQUORUM_NIGHTLY", "1")
-    assert len(selected(ci="1")) == 22
+    in_ci = selected()
+    first, second = (selected("--nightly", "-m", "nightly", f"--slice={number}/2") for number in (1, 2))
+    assert (len(in_ci), len(first), len(second)) == (4, 8, 8)
+    assert sorted(in_ci + first + second) == list(range(20))
+    assert selected("--nightly", "-m", "nightly", "--slice=1/2", "--randomly-seed=7") == first
+    assert run(MATRIX, "-p", "tests.kit.plugins.nightly", "--slice=3/2").returncode == pytest.ExitCode.USAGE_ERROR
+
+
+def test_slices_share_each_function_equally_and_ignore_other_functions():
+    ids = [f"test_{size}[{case}]" for size in (1, 5, 100) for case in range(size)]
+    slices = [select_slice(ids, number, 14) for number in range(1, 15)]
+    assert sorted(nodeid for each in slices for nodeid in each) == sorted(ids)
+    assert {sum(nodeid.startswith("test_100[") for nodeid in each) for each in slices} == {7, 8}
+    assert select_slice(["test_0", *reversed(ids)], 3, 14) - {"test_0"} == slices[2]
 
 
 FILES = """

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.kit.processes import free_ports, mode, wait_until
-from tests.kit.samples import a_few
+from tests.kit.samples import sample
 from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, normalize, own_test, read, steps
 from trioquorum import cli
 
@@ -40,7 +40,7 @@ def test_no_block_escapes_the_tests(page):
         )
 
 
-@pytest.mark.parametrize("program", a_few(PROGRAMS, list(PROGRAMS)[::4]))
+@pytest.mark.parametrize("program", sample(PROGRAMS, quick=list(PROGRAMS)[::4]))
 @pytest.mark.slow
 def test_program_runs(program, tmp_path):
     name = program.partition(":")[2]

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from tests.kit.samples import sample
 from tests.protocol.explorer.deploys import Deploy
 from tests.protocol.explorer.search import search
 from trioquorum.embedding import membership
@@ -17,12 +18,9 @@ DEPLOYS = {
     "two-emptied-of-3": lambda: Deploy("abc", "abc", ("empty", "isolate"), 2, require_all=True),
     "replace-1-of-3": lambda: Deploy("abd", "acd", (*OUTAGES, "empty")),
 }
-NIGHTLY = ("replace-1-of-3",)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.nightly if name in NIGHTLY else pytest.mark.long) for name in DEPLOYS]
-)
+@pytest.mark.parametrize("name", sample(DEPLOYS, long=DEPLOYS.keys() - {"replace-1-of-3"}))
 def test_every_deploy_has_one_cluster_and_converges(name):
     result = search(DEPLOYS[name]())
     assert result.violation is None, result.path

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.samples import sample
 from tests.protocol.explorer.processes import Processes
 from tests.protocol.explorer.safeguards import SAFEGUARDS
 from tests.protocol.explorer.scenarios import COPY_IN_DISCOVERY, NIGHTLY_SCENARIOS, SCENARIOS
@@ -35,11 +36,7 @@ def documented_states(name):
     return row and int(row[1].replace(",", ""))
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=pytest.mark.long) for name in SCENARIOS]
-    + [pytest.param(name, marks=pytest.mark.nightly) for name in NIGHTLY_SCENARIOS],
-)
+@pytest.mark.parametrize("name", sample(SCENARIOS | NIGHTLY_SCENARIOS, long=SCENARIOS))
 def test_every_reachable_state_is_safe_and_live(name):
     result = search((SCENARIOS | NIGHTLY_SCENARIOS)[name].model())
     assert result.violation is None, f"save this in tests/protocol/scripts/explorer:\n{script_of(name, result.path)}"

@@ -3,14 +3,13 @@
 The cases are generated from the structure of each file. CI runs a seeded sample, and the nightly run all of them.
 """
 
-import random
 from functools import cache
 from itertools import accumulate
 
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, Disk, disk_states, files_of, recovered, unchecked_ensemble, without
 from tests.protocol.recovery.test_matrix import Operator, impatient  # noqa: F401  (a fixture)
 from tests.storage.kit import PLAIN, image
@@ -75,8 +74,8 @@ def changed(files, changes):
     return {name: data for name, data in (files | changes).items() if data is not None}
 
 
-def sample(cases, count, seed):
-    return sorted(cases) if NIGHTLY else random.Random(seed).sample(sorted(cases), count)
+PARTS = 42
+"""The variants are known only at run time, so a test case runs every ``PARTS``-th of them."""
 
 
 def refusal_of(function, *arguments):
@@ -140,12 +139,13 @@ def is_lost_tail(files, changes):
 @pytest.mark.slow
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
 @pytest.mark.parametrize("source", ["trioquorum", "ZooKeeper"])
+@pytest.mark.parametrize("part", sample(range(PARTS), quick=1, long=0))
 @pytest.mark.timeout(600)
-def test_standalone_server_has_all_data_or_refuses(source, log_apart):
+def test_standalone_server_has_all_data_or_refuses(source, log_apart, part):
     files = standalone_files(source)
     expected, cases = run(0, _serve_alone, files, log_apart), variants(files)
     wrong = []
-    for case in sample(cases, 25, log_apart):
+    for case in sorted(cases)[(part + log_apart) % PARTS :: PARTS]:
         served, message = refusal_of(_serve_alone, changed(files, cases[case]), log_apart)
         if message:
             served = run(0, _serve_alone, follow_advice(message, files, cases[case]), log_apart)
@@ -184,11 +184,11 @@ async def _join(files, log_apart):
 
 @pytest.mark.long
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
-@pytest.mark.timeout(1800)
-def test_member_heals_without_an_operator(log_apart, impatient):  # noqa: F811
+@pytest.mark.parametrize(("part", "thorough"), [(0, False), *sample([(part, True) for part in range(PARTS)], long=0)])
+def test_member_heals_without_an_operator(log_apart, part, impatient):  # noqa: F811
     files = disk_states(3)["current"].files
     cases = variants(files)
-    for case in sample(cases, 40, log_apart):
+    for case in sorted(cases)[(part + log_apart) % PARTS :: PARTS]:
         try:
             commands, message = refusal_of(_join, changed(files, cases[case]), log_apart)
             assert not (case.startswith((LOG, SNAPSHOT)) and (commands or message))

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, files_of, unchecked_ensemble, without
 from tests.protocol.recovery.test_interruptions import Countdown, CountingDisk
 from tests.simulator.kit import events_of
@@ -186,9 +186,7 @@ def at_each_write(disks, check):
     assert next(writes for writes in count(1) if not run(0, interrupt_joining, disks, writes, check)) > 4
 
 
-@pytest.mark.long
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("length", LENGTHS)
+@pytest.mark.parametrize("length", sample(LENGTHS, long=1))
 def test_repair_interrupted_at_each_write(length):
     def check(member):
         assert labels(member) == {"old", "own"}
@@ -337,11 +335,10 @@ def test_restore_by_copying_is_reported_if_one_member_already_had_the_restored_s
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_large_foreign_tree_is_replaced_and_kept_despite_a_crash(monkeypatch):
+@pytest.mark.parametrize("znodes", [2_000, pytest.param(1_000_000, marks=pytest.mark.nightly)])
+def test_large_foreign_tree_is_replaced_and_kept_despite_a_crash(znodes, monkeypatch):
     """A large tree is freed before the leader's is built. The second, routine copy must not evict the first."""
-    znodes = 1_000_000 if NIGHTLY else 2_000
-    if not NIGHTLY:
+    if znodes < 1_000_000:  # Lower the thresholds, so that the small tree counts as large.
         monkeypatch.setattr(database, "LARGE_TREE_BYTES", 0)
         monkeypatch.setattr("trioquorum.storage.quarantine.BYTES_MAX", 1000)
 

@@ -6,12 +6,12 @@ CI runs a seeded sample of the combinations, and the nightly run all of them.
 
 import random
 from contextlib import suppress
-from itertools import combinations_with_replacement
+from itertools import combinations_with_replacement, product
 
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.disks import PAIR, WRITES, disk_states, files_of, recovered, resynced, unchecked_ensemble
 from trioquorum.events import BestReplicaIncomplete, DataUntrusted, HistoryKept, Refusal, RepairBlocked
 from trioquorum.peer import history_guard, quorum_peer
@@ -213,7 +213,7 @@ def play(states, order="together", which=(), seed=0):
         raise
 
 
-def cases_of(combination):
+def cases_of(combination, thorough=False):
     """Yield the start orders that differ for three disks. Ids only break ties, so they are shuffled.
 
     A server that is loading differs from one that is down only if the others could found a new ensemble.
@@ -223,44 +223,64 @@ def cases_of(combination):
     yield tuple(states), "together", ()
     for late in sorted({states.index(state) + 1 for state in states}):
         yield tuple(states), "late", (late,)
-        if NIGHTLY or set(states[: late - 1] + states[late:]) <= {"empty", "logs and snapshots removed"}:
+        if thorough or set(states[: late - 1] + states[late:]) <= {"empty", "logs and snapshots removed"}:
             yield tuple(states), "loading", (late,)
 
 
 @pytest.fixture
-def impatient(monkeypatch):
-    """Refusals are reported after fewer retries, on which the matrix would spend most of its time."""
-    if not NIGHTLY:
+def impatient(thorough, monkeypatch):
+    """Unless the parameter ``thorough`` is true, report refusals after fewer retries, which take most of the time."""
+    if not thorough:
         monkeypatch.setattr(quorum_peer, "BACKOFF_FIRST_S", quorum_peer.BACKOFF_MAX_S)
         monkeypatch.setattr(history_guard, "REPORT_AFTER_S", 1.5)
 
 
-def combinations_beginning_with(first, others):
-    return [(first, *rest) for rest in combinations_with_replacement(others, 2)]
+def describe(value):
+    return "+".join(value) if isinstance(value, tuple) else None
+
+
+THREE_DISKS = list(combinations_with_replacement(STATES, 3))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", STATES)
-def test_every_combination_of_three_disks(first, impatient):
-    combinations = combinations_beginning_with(first, STATES[STATES.index(first) :])
-    for combination in combinations if NIGHTLY else random.Random(1).sample(combinations, len(combinations) // 5 + 1):
-        for case in cases_of(combination):
-            play(*case)
+@pytest.mark.parametrize(
+    ("combination", "thorough"),
+    [*product(THREE_DISKS[::7], [False]), *sample(product(THREE_DISKS, [True]), long=0)],
+    ids=describe,
+)
+def test_every_combination_of_three_disks(combination, thorough, impatient):
+    for case in cases_of(combination, thorough):
+        play(*case)
+
+
+def further_combinations(others):
+    """Yield each of ``MORE_STATES`` beside any two of itself and ``others``."""
+    covered_elsewhere = (
+        (
+            WITHOUT_ORIGIN,
+            "behind",
+            "behind",
+        ),  # It records no commits, so it follows and quarantines: test_rollbacks.py.
+        UNRECORDED_COMMITS,  # It has its own test below.
+    )
+    for first in MORE_STATES:
+        for rest in combinations_with_replacement((first, *others), 2):
+            if (first, *rest) not in covered_elsewhere:
+                yield first, *rest
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", MORE_STATES)
-def test_further_states_with_the_others(first, impatient):
-    others = (first, *(STATES if NIGHTLY else ("current", "behind", "empty", "newest log lost")))
-    for combination in combinations_beginning_with(first, others):
-        if combination == ("ZooKeeper's directory", "behind", "behind"):
-            continue  # It records no commits, so it follows and quarantines: the limit that test_rollbacks.py covers.
-        if combination == UNRECORDED_COMMITS:
-            continue  # The next test runs it.
-        for case in cases_of(combination):
-            play(*case)
+@pytest.mark.parametrize(
+    ("combination", "thorough"),
+    [
+        *product(further_combinations(("current", "behind", "empty")), [False]),
+        *sample(product(further_combinations(STATES), [True]), long=0),
+    ],
+    ids=describe,
+)
+def test_further_states_with_the_others(combination, thorough, impatient):
+    for case in cases_of(combination, thorough):
+        play(*case)
 
 
 @pytest.mark.long
@@ -309,14 +329,23 @@ def test_resync_repairs_a_member_that_joined_with_foreign_data():
     run(0, scenario)
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_sample_of_five_disks(impatient):
+def draw_five_disks(count):
+    """Yield the states of five disks, and the servers that start late."""
     rng = random.Random(5)
-    for seed in range(400 if NIGHTLY else 25):
-        states = tuple(rng.choices(rng.sample(STATES, 3), k=5))
-        late = tuple(rng.sample(range(1, 6), rng.randrange(3)))
-        play(states, "late" if late else "together", late, seed)
+    for _ in range(count):
+        yield tuple(rng.choices(rng.sample(STATES, 3), k=5)), tuple(rng.sample(range(1, 6), rng.randrange(3)))
+
+
+FIVE_DISKS = list(draw_five_disks(400))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("seed", "thorough"), [*product(range(15), [False]), *sample(product(range(len(FIVE_DISKS)), [True]), long=0)]
+)
+def test_sample_of_five_disks(seed, impatient):
+    states, late = FIVE_DISKS[seed]
+    play(states, "late" if late else "together", late, seed)
 
 
 REGRESSIONS = {

@@ -2,12 +2,11 @@
 
 from functools import cache
 from itertools import permutations, product
-from random import Random
 
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.disks import directory_with, files_in, files_of, unchecked_ensemble, without
 from tests.protocol.recovery.test_damage import _serve_alone, refusal_of
 from tests.protocol.recovery.test_repair import play
@@ -79,10 +78,6 @@ def mixed(other, data, side, alone=False):
     return own_files(alone) | {name: files[name] for name in (*DATA[data](files), *SIDE_FILES[side])}
 
 
-def sample(cases, count):
-    return cases if NIGHTLY else Random(1).sample(cases, count)
-
-
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.slow
 def test_foreign_tree_never_loads_as_a_complete_replica(alone):
@@ -102,9 +97,9 @@ async def majority_serves_own_data(ensemble):
         await client.create("/own0-5/child")
 
 
-@pytest.mark.parametrize("mix", sample([mix for mix in MIXES if mix[2] != "none"], 3), ids=str)
-def test_majority_keeps_its_data(mix):
-    play([own_files(), own_files(), mixed(*mix)], majority_serves_own_data)
+@pytest.mark.parametrize(("other", "data", "side"), sample([mix for mix in MIXES if mix[2] != "none"], quick=3, long=0))
+def test_majority_keeps_its_data(other, data, side):
+    play([own_files(), own_files(), mixed(other, data, side)], majority_serves_own_data)
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 1.0, 2.5])

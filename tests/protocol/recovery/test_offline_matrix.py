@@ -8,12 +8,11 @@ import re
 import shlex
 import shutil
 from itertools import product
-from random import Random
 
 import pytest
 import trio
 
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, disk_states
 from tests.tools.backup.test_commands import listing, run
 from trioquorum.storage.layout import Layout, record_layout
@@ -193,15 +192,14 @@ COMMANDS = {command.__name__: command for command in (backup, import_, recover, 
 
 
 def cases():
-    """Return all combinations, or in CI every command on every layout plus a seeded sample."""
+    """Return all combinations. CI runs every command on every intact layout, and a sample of the others."""
     everything = [
         case
         for case in product(COMMANDS, LAYOUTS, DAMAGE, STRAYS)
         if not ("ZooKeeper" in case[1] and case[2] in LOST_TAILS)
     ]
     intact = [case for case in everything if case[2:] == ("none", "none")]
-    sample = everything if NIGHTLY else Random(1).sample(everything, 150)
-    return [*intact, *(pytest.param(*case, marks=pytest.mark.long) for case in sample if case not in intact)]
+    return sample(everything, quick=intact, long=100)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """A fixed, bounded sample of the sequences of ``python -m tests.compatibility.interop.differential``."""
 
 from collections.abc import Iterator
+from itertools import product
 
 import pytest
 
@@ -8,7 +9,7 @@ from tests.compatibility.interop.differential.deviations import filter_for_3_10
 from tests.compatibility.interop.differential.running import Pair, drawn
 from tests.compatibility.interop.differential.servers import Java310, missing
 from tests.compatibility.interop.differential.steps import Step
-from tests.kit.budget import NIGHTLY
+from tests.kit.samples import sample
 from tests.kit.zookeepers import java_3_10_missing
 
 pytestmark = [
@@ -51,9 +52,9 @@ def test_ensemble_responses_match_zookeeper(ensembles: Pair) -> None:
 
 
 @pytest.mark.skipif(java_3_10_missing() is not None, reason=str(java_3_10_missing()))
-@pytest.mark.parametrize("peers", [1, pytest.param(3, marks=pytest.mark.nightly)])
-def test_responses_match_zookeeper_3_10(peers: int) -> None:
+@pytest.mark.parametrize(("peers", "batch"), sample(product((1, 3), range(10)), long=[(1, 0)]))
+def test_responses_match_zookeeper_3_10(peers: int, batch: int) -> None:
     with Pair(peers, Java310) as pair:
-        for seed in range(60 if NIGHTLY else 6):
+        for seed in range(6 * batch, 6 * batch + 6):
             difference = differs(pair, filter_for_3_10(drawn(seed, peers)))
             assert difference is None, f"seed {seed}: {difference}"
