@@ -244,6 +244,8 @@ def _contest(
     folder: Path | None,
 ) -> Results:
     """Write the machine's description, then run all workloads with a progress bar on standard error."""
+    if generate.compiler() is None:
+        raise typer.BadParameter(generate.NO_COMPILER)
     with _scratch(folder) as scratch:
         lines = Lines(out)
         described = machine.description(scratch) | comparators.versions(contestants)

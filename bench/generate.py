@@ -1,8 +1,7 @@
-"""Run the load generator: the C program if there is a compiler, otherwise the more limited one in Python."""
+"""Compile and run the load generator, a C program."""
 
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
@@ -13,6 +12,7 @@ import msgspec
 
 SOURCES: Final = Path(__file__).parent / "load_generator"
 COMPILER_FLAGS: Final = ("-std=gnu11", "-O2")
+NO_COMPILER: Final = "the load generator needs a C compiler, and none is on PATH (Debian: apt-get install gcc)"
 ENDING_S: Final = 30.0
 """Timeout for a generator to exit after its last output line; it bounds its earlier waits itself."""
 _COMMON: Final = "client.c wire.c settings.c"
@@ -22,11 +22,10 @@ _PROGRAMS: Final = {
     "watch": f"watch.c session.c {_COMMON}",
 }
 OnLine = Callable[[str], None]
-_REPOSITORY: Final = Path(__file__).parent.parent
 
 
 class GeneratorFailed(Exception):
-    """A reply was wrong, a server died, or the generator does not support the job."""
+    """A reply was wrong, a server died, the generator does not support the job, or there is no C compiler."""
 
 
 class Job(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -86,9 +85,11 @@ def compiler() -> str | None:
 @cache
 def _compiled() -> Path:
     """Compile the C programs and return their directory. This takes a second, so it is cached for the process."""
+    if (cc := compiler()) is None:
+        raise GeneratorFailed(NO_COMPILER)
     folder = Path(mkdtemp(prefix="bench-generator-"))
     for program, sources in _PROGRAMS.items():
-        command = [compiler() or "cc", *COMPILER_FLAGS, "-o", str(folder / program), *sources.split()]
+        command = [cc, *COMPILER_FLAGS, "-o", str(folder / program), *sources.split()]
         subprocess.run(command, check=True, cwd=SOURCES)
     return folder
 
@@ -103,17 +104,12 @@ def remove_compiled() -> None:
 def load(job: Job, on_line: OnLine = lambda line: None, program: Literal["load", "etcd"] = "load") -> Outcome:
     """Run one job in a subprocess; ``on_line`` gets "measuring" and "measured" at the start and end of the measurement.
 
-    The ``program`` "etcd" runs the same job against etcd, and needs a C compiler.
+    The ``program`` "etcd" runs the same job against etcd.
 
     Raises:
-        GeneratorFailed: with the generator's error message.
+        GeneratorFailed: the generator failed, or there is no C compiler.
     """
-    if compiler() is None and program != "load":
-        raise GeneratorFailed("etcd is asked by a C program, and no cc is on PATH")
-    if compiler() is None:
-        command = [sys.executable, "-m", "bench.generator", msgspec.json.encode(job).decode()]
-    else:
-        command = [str(_compiled() / program), *_arguments(job)]
+    command = [str(_compiled() / program), *_arguments(job)]
     return msgspec.json.decode(_run(command, on_line), type=Outcome)
 
 
@@ -123,8 +119,6 @@ def watches(ports: Sequence[int], root: str, watchers: int, rounds: int) -> list
     Raises:
         GeneratorFailed: the generator failed, or there is no C compiler.
     """
-    if compiler() is None:
-        raise GeneratorFailed("watches are measured with a C program, and no cc is on PATH")
     settings = {"ports": _list(ports), "root": root, "watchers": watchers, "rounds": rounds}
     command = [str(_compiled() / "watch"), *(f"{name}={value}" for name, value in settings.items())]
     return msgspec.json.decode(_run(command, lambda line: None), type=dict[str, list[float]])["last_ms"]
@@ -151,9 +145,7 @@ def _arguments(job: Job) -> list[str]:
 def _run(command: Sequence[str], on_line: OnLine) -> str:
     """Run a generator and return its last output line."""
     last = ""
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=_REPOSITORY
-    ) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None
         try:

@@ -173,6 +173,7 @@ seconds = 1.0
 
 
 @pytest.mark.slow
+@needs_compiler
 def test_contestant_order_alternates_between_rounds(tmp_path: Path) -> None:
     kinds = {name: trioquorum_of(name, Trioquorum.checkout) for name in ("a", "b")}
     contest = Contest(kinds, 3, 0.0, tmp_path / "servers", Lines(tmp_path / "lines"))

@@ -1,7 +1,5 @@
-"""The load generators in Python and in C count correctly."""
+"""The load generator counts correctly, and fails on an incorrect reply."""
 
-import os
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from struct import Struct
@@ -9,147 +7,35 @@ from struct import Struct
 import pytest
 import trio
 
-from bench import generate, generator, wire
+from bench import generate, wire
 from bench.generate import GeneratorFailed, Job, Outcome
-from bench.generator import BadReply, Connection, OutOfRequests, Script, measure
 from bench.servers import Trioquorum, ask, fsyncs
 from tests.project.bench.kit import VALUE_BYTES, fake_server, reply
 
 pytestmark = pytest.mark.realtime
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The load generator in Python.
-
 LATER = 40
 """An xid that is used after the set-up, in the middle of the load."""
-
-
-def job(port: int, mix: dict[str, int], measure_s: float = 0.05) -> Job:
-    return Job(
-        ports=[port],
-        pids=[os.getpid()],
-        root="/r",
-        mix=mix,
-        connections=2,
-        depth=8,
-        value_bytes=VALUE_BYTES,
-        warm_up_s=0.01,
-        measure_s=measure_s,
-    )
-
-
-@pytest.mark.parametrize("mix", [{"get": 1}, {"set": 1}, {"get": 4, "set": 1}, {"create": 1}], ids=str)
-async def test_generator_counts_every_request(mix: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generator, "CREATES_PER_S_MAX", 1_000_000)
-    asked: Counter[int] = Counter()
-
-    def count(xid: int, op: int, good: bytes) -> bytes:
-        asked[op] += 1
-        return good
-
-    told: list[str] = []
-    async with fake_server(count) as port:
-        outcome = await trio.to_thread.run_sync(measure, job(port, mix), told.append)
-    set_up = {wire.CREATE: 3}  # the root and one znode for each connection
-    loaded = {op: asked[op] - set_up.get(op, 0) for op in (wire.CREATE, wire.GET_DATA, wire.SET_DATA) if asked[op]}
-    assert told == ["measuring", "measured"]
-    assert outcome.checked == sum(loaded.values())
-    assert outcome.operations <= outcome.checked
-    assert sum(count for _, count in outcome.latency_us) == pytest.approx(outcome.operations, abs=2)
-    # Whatever was created is deleted again, and each session is closed.
-    assert asked[wire.DELETE] == asked[wire.CREATE]
-    assert asked[wire.CLOSE_SESSION] == 2
-    if len(mix) > 1:
-        assert loaded[wire.GET_DATA] == pytest.approx(4 * loaded[wire.SET_DATA], abs=20)
-
-
-async def test_exhausting_prepared_creates_fails_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generator, "CREATES_PER_S_MAX", 400)
-    async with fake_server() as port:
-        with pytest.raises(OutOfRequests):
-            await trio.to_thread.run_sync(measure, job(port, {"create": 1}))
-
-
-async def test_python_generator_rejects_c_only_workload() -> None:
-    async with fake_server() as port:
-        with pytest.raises(GeneratorFailed, match="install cc"):
-            await trio.to_thread.run_sync(measure, job(port, {"create": 1, "get": 1}))
-
-
-Answer = Callable[[int, bytes], bytes | None]
-
-
-@pytest.mark.parametrize(
-    ("answer", "message"),
-    [
-        (lambda xid, good: reply(xid + 1, 0, good[20:]), "came: xid 41"),
-        (lambda xid, good: reply(xid, -101, good[20:]), "error -101"),
-        (lambda xid, good: reply(xid, 0, good[20:] + b"x"), "came: xid 40, 85 bytes"),
-        (lambda xid, good: reply(xid, 0, good[20:]), "zxid 0x1 after 0x"),
-        (lambda xid, good: good + good, "came: xid 40"),
-        (lambda xid, good: b"", "came: xid 41"),
-        (lambda xid, good: None, "closed the connection"),
-    ],
-    ids=["xid", "error", "length", "zxid", "twice", "lost", "closed"],
-)
-async def test_invalid_reply_fails_run(answer: Answer, message: str) -> None:
-    def spoil(xid: int, op: int, good: bytes) -> bytes | None:
-        return answer(xid, good) if op == wire.SET_DATA and xid == LATER else good
-
-    async with fake_server(spoil) as port:
-        with pytest.raises(BadReply, match=message):
-            await trio.to_thread.run_sync(measure, job(port, {"set": 1}, 5.0))
-
-
-async def test_unexpected_value_fails_run() -> None:
-    def spoil(xid: int, op: int, good: bytes) -> bytes | None:
-        return good.replace(b"abc", b"abd") if op == wire.GET_DATA and xid == LATER else good
-
-    async with fake_server(spoil) as port:
-        with pytest.raises(BadReply, match="a value that was not set"):
-            await trio.to_thread.run_sync(measure, job(port, {"get": 1}, 5.0))
-
-
-async def test_split_replies_and_request_wraparound() -> None:
-    async with fake_server() as port:
-        connection = await trio.to_thread.run_sync(Connection, port)
-        requests = [wire.request(k + 1, wire.SET_DATA, wire.set_body("/n", b"v")) for k in range(3)]
-        connection.load(Script(requests, [wire.REPLY_HEADER_BYTES + wire.STAT_BYTES] * 3, repeats=True))
-        connection.send(2, 0.0)
-        connection.send(2, 0.0)
-        connection.send(3, 0.0)
-        while connection.answered < 7:
-            await trio.to_thread.run_sync(connection.receive)
-        assert connection.answered == connection.sent == 7
-        connection.sock.close()
-
-
-async def test_unsolicited_reply_is_rejected() -> None:
-    async with fake_server(lambda xid, op, good: good + reply(xid + 1, 0, good[20:])) as port:
-        connection = await trio.to_thread.run_sync(Connection, port)
-        requests = [wire.request(k + 1, wire.SET_DATA, wire.set_body("/n", b"v")) for k in range(3)]
-        connection.load(Script(requests, [wire.REPLY_HEADER_BYTES + wire.STAT_BYTES] * 3, repeats=True))
-        connection.send(1, 0.0)
-        with pytest.raises(BadReply, match="2 replies to 1 requests"):
-            await trio.to_thread.run_sync(connection.receive)
-        connection.sock.close()
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The load generator in C, against servers that misbehave, and against this one.
 
 needs_compiler = pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
 HEAD_BYTES = 20
 VERSION = Struct(">i")
 
 
-def job_in_c(port: int, mix: dict[str, int], **more: object) -> Job:
+def job(port: int, mix: dict[str, int], **more: object) -> Job:
     settings = {"warm_up_s": 0.05, "measure_s": 0.2, "connections": 2, "depth": 8, "value_bytes": VALUE_BYTES} | more
     return Job(ports=[port], pids=[], root="/r", mix=mix, **settings)  # type: ignore[arg-type]
 
 
 async def load(wanted: Job) -> Outcome:
     return await trio.to_thread.run_sync(generate.load, wanted)
+
+
+def test_missing_compiler_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    generate.remove_compiled()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(GeneratorFailed, match="needs a C compiler"):
+        generate.load(job(1, {"set": 1}))
 
 
 def other_value(xid: int, good: bytes) -> bytes:
@@ -185,7 +71,7 @@ def own_zxid(xid: int, good: bytes) -> bytes:
     ],
     ids=["xid", "error", "twice", "lost", "closed", "zxid", "version", "length", "value", "get version", "path"],
 )
-async def test_invalid_reply_fails_c_generator(
+async def test_invalid_reply_fails_generator(
     op: int, answer: Callable[[int, bytes], bytes | None], message: str
 ) -> None:
     def spoil(xid: int, asked: int, good: bytes) -> bytes | None:
@@ -194,14 +80,14 @@ async def test_invalid_reply_fails_c_generator(
     names = {wire.SET_DATA: "set", wire.GET_DATA: "get", wire.CREATE: "create"}
     async with fake_server(spoil) as port:
         with pytest.raises(GeneratorFailed, match=message):
-            await load(job_in_c(port, {names[op]: 1}, measure_s=5.0))
+            await load(job(port, {names[op]: 1}, measure_s=5.0))
 
 
 @needs_compiler
 @pytest.mark.slow
 async def test_open_loop_respects_target_rate() -> None:
     async with fake_server() as port:
-        outcome = await load(job_in_c(port, {"set": 1}, rate=200.0, measure_s=1.0))
+        outcome = await load(job(port, {"set": 1}, rate=200.0, measure_s=1.0))
     around = 2 * 2 * 2  # a folder and a znode of each connection, created and deleted
     assert 0 < outcome.checked - around <= 211  # in 1.05 s
     assert sum(count for _, count in outcome.latency_us) == outcome.operations
@@ -211,7 +97,7 @@ async def test_open_loop_respects_target_rate() -> None:
 @pytest.mark.slow
 async def test_open_loop_latency_includes_queueing_delay() -> None:
     async with fake_server() as port:
-        outcome = await load(job_in_c(port, {"get": 1}, rate=2_000_000.0, measure_s=0.5))
+        outcome = await load(job(port, {"get": 1}, rate=2_000_000.0, measure_s=0.5))
     assert 0 < outcome.operations < 500_000
     assert outcome.latency_us[-1][0] > 200_000
 
@@ -225,7 +111,7 @@ async def test_generator_counts_match_server_state(tmp_path: Path) -> None:
         await trio.to_thread.run_sync(servers.wait_serving)
         port, pid = servers.peers[1].client, servers.pids()[1]
         before = fsyncs(port)
-        wanted = job_in_c(port, {"set": 2, "get": 1, "create": 1}, nodes=3, keep=True, idle=5)
+        wanted = job(port, {"set": 2, "get": 1, "create": 1}, nodes=3, keep=True, idle=5)
         wanted.pids = [pid]
         lines: list[str] = []
         outcome = await trio.to_thread.run_sync(generate.load, wanted, lines.append)

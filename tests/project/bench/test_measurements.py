@@ -21,6 +21,7 @@ pytestmark = pytest.mark.realtime
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [cores.WithWorker, cores.Observed])
+@pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
 def test_cores_benchmark_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[cores.Alone]) -> None:
     monkeypatch.setattr(cores, "LOADS", {"some gets": ({"get": 1}, 4, 1)})
     found: cores.Measured = {}
