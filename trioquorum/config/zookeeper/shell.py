@@ -9,6 +9,11 @@ Assignments, variables, functions and included files are understood. Everything 
 
 Conditions are never evaluated. An assignment that may not run merges the old value with the new one, and keeps only
 what is certain either way.
+
+The set of supported constructs is frozen: fix a wrong result, but do not add a construct here or in
+``shell_syntax.py``. A construct that is evaluated differently from bash can silently drop a security option, whereas a
+refused line only asks the operator to write the option out. Do not remove a construct either, because that would refuse
+files that work today.
 """
 
 import re
