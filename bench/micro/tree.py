@@ -75,7 +75,7 @@ def micros(folder: Path) -> Iterable[Micro]:
     """Yield the tree benchmarks, with 100 B values and digests."""
     del folder
     stage = Stage()
-    yield Micro("getData", partial(reads.get_data, stage.tree, PATH, ()))
+    yield Micro("getData", partial(reads.get_record, stage.tree, PATH, ()))
     yield Micro("exists", partial(reads.exists, stage.tree, PATH, ()))
     yield Micro("check a setData", stage.check_set)
     yield Micro("check and apply a setData", stage.set)

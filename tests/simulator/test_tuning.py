@@ -5,8 +5,22 @@ import pytest
 
 from trioquorum.config import Limits, Settings, Throttles
 from trioquorum.simulator.campaign import Choice
-from trioquorum.simulator.tuning import NOT_DRAWN
 from trioquorum.simulator.workloads import reconfig
+
+SOCKETS = "it concerns real sockets or processes, which the fault tests with real processes cover"
+
+NOT_DRAWN = {
+    "four_letter_words": "it restricts remote addresses, and simulated clients have none",
+    "quorum_listen_on_all_ips": SOCKETS,
+    "client_listen_backlog": SOCKETS,
+    "client_keep_alive": SOCKETS,
+    "client_processes": SOCKETS,
+    "tls_handshakes_max": SOCKETS,
+    "force_sync": "disabling it gives up the durability that every run checks",
+    "trust_missing_snapshot": "it accepts lost files as the whole history, which every run must detect",
+    "emulate_353_ttl_nodes": "it only decodes snapshots of ZooKeeper 3.5.3, which no simulated peer writes",
+    "peer_frame_bytes_max": "it is never below 10 MiB in effect, and no simulated frame comes near that",
+}
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +34,9 @@ def test_every_setting_is_drawn_or_listed_with_a_reason(plans):
     }
     tables = [reconfig.SETTINGS, *(table for plan in plans for table in (plan.settings, plan.limits, plan.throttles))]
     varied = {name for table in tables for name, value in table.items() if value != defaults[name]}
-    assert defaults.keys() - varied == NOT_DRAWN.keys(), "draw it in simulator/tuning.py, or say there why not"
+    assert defaults.keys() - varied == NOT_DRAWN.keys(), (
+        "draw it in simulator/tuning.py, or list it in NOT_DRAWN with the reason"
+    )
 
 
 def test_seeds_draw_large_weighted_and_distant_ensembles(plans):

@@ -7,9 +7,9 @@ from contextlib import AbstractAsyncContextManager
 import trio
 
 from trioquorum.client import Client
-from trioquorum.simulator.checkers import check_history
-from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.simulator.convergence import converged_history
+from trioquorum.simulator.checkers import check_history, trees
+from trioquorum.simulator.committed_history import CommittedHistory, read_logs
+from trioquorum.simulator.convergence import converged_tree
 from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.workloads import Workload
 from trioquorum.testing import MemoryEnsemble, open_ensemble
@@ -56,6 +56,15 @@ class EnsembleScene:
     def rejoin(self, name: str) -> None:
         for peer in self._ensemble.peers.values():
             self._network.heal(name, peer.node)
+
+
+async def converged_history(ensemble: MemoryEnsemble) -> CommittedHistory:
+    """Return the committed history, read from the logs of all peers, with the tree that they now hold."""
+    tree = await converged_tree(ensemble)
+    disks = [ensemble.peers[peer].disk for peer in ensemble.running()]
+    truth = CommittedHistory(await read_logs(*disks, committed=set(ensemble.safety.history)), tree)
+    trees.check_matches_model(truth)
+    return truth
 
 
 async def perform(

@@ -18,6 +18,7 @@ from trioquorum.tree.reads import multi_read, read_in_slices
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum.tree.watches import Watcher, WatchTable
 from trioquorum.wire.client import REQUEST_HEADER, event_frame, reply
+from trioquorum.wire.fields import encode_buffer
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
     Acl,
@@ -140,7 +141,7 @@ class Server:
                 asked = PathWatchRequest.decode(body)
                 read = {
                     Op.EXISTS: reads.exists,
-                    Op.GET_DATA: reads.get_data,
+                    Op.GET_DATA: get_data,
                     Op.GET_CHILDREN: reads.get_children,
                     Op.GET_CHILDREN2: reads.get_children2,
                 }[Op(op)]
@@ -152,9 +153,9 @@ class Server:
             case Op.GET_EPHEMERALS:
                 return slow(tree, op, PathRequest.decode(body).path, auth, client.session)
             case Op.SET_WATCHES:
-                return reads.set_watches(tree, SetWatches.decode(body), client)
+                return set_watches(tree, SetWatches.decode(body), client)
             case Op.SET_WATCHES2:
-                return reads.set_watches(tree, SetWatches2.decode(body), client)
+                return set_watches(tree, SetWatches2.decode(body), client)
             case Op.ADD_WATCH | Op.CHECK_WATCHES | Op.REMOVE_WATCHES:
                 watch = PathTypeRequest.decode(body)
                 do = {
@@ -258,3 +259,16 @@ def persisted_stat(node: Node) -> bytes:
     out = BytesWriter()
     write_persisted(out, node)
     return out.getvalue()[-PERSISTED.size :]
+
+
+def get_data(tree, path, auth, watcher=None):
+    """Serve getData, and return the encoded data and stat in one piece."""
+    record = reads.get_record(tree, path, auth, watcher)
+    return record if isinstance(record, bytes) else encode_buffer(record.data) + record.stat
+
+
+def set_watches(tree, requested, watcher):
+    """Serve setWatches in one step."""
+    for _ in reads.set_watches_in_slices(tree, requested, watcher):
+        pass
+    return b""

@@ -9,8 +9,8 @@ from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import node_digest
 from trioquorum.tree.node import Owners, client_cversion, decode_ttl_ms, is_ttl, ttl_owner
-from trioquorum.wire.jute import Record
-from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op, StatPersisted
+from trioquorum.wire.jute import Int, Long, Record
+from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op
 from trioquorum.wire.txn import (
     CloseSessionTxn,
     CreateContainerTxn,
@@ -94,6 +94,20 @@ def test_ephemeral_owner_encoding() -> None:
 )
 def test_client_cversion_wraps_like_java_int(stored: int, children: int, shown: int) -> None:
     assert client_cversion(stored, children) == shown
+
+
+class StatPersisted(Record):
+    """A znode's stat as stored in snapshots: 60 bytes; ``cversion`` counts creates only."""
+
+    czxid: Long
+    mzxid: Long
+    ctime: Long
+    mtime: Long
+    version: Int
+    cversion: Int
+    aversion: Int
+    ephemeral_owner: Long
+    pzxid: Long
 
 
 def test_transactions_update_stats() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given, strategies as st
 
-from tests.tree.kit import OPEN, contents, copy_of, stat_of
+from tests.tree.kit import OPEN, contents, copy_of, get_data, stat_of
 from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.tree import node as module
 from trioquorum.tree.apply import apply_txn
@@ -20,7 +20,6 @@ from trioquorum.tree.node import (
     data_length,
     iter_children,
 )
-from trioquorum.tree.reads import get_data
 from trioquorum.wire.fields import encode_buffer
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import Acl, Op

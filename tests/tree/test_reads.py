@@ -2,7 +2,7 @@ from itertools import product
 
 import pytest
 
-from tests.tree.kit import Connection, Server, at, create, listed, set_data, slow
+from tests.tree.kit import Connection, Server, at, create, get_data, listed, set_data, set_watches, slow
 from trioquorum.errors import Code, RequestFailed, RequestTooLong
 from trioquorum.tree import reads
 from trioquorum.tree.data_tree import DataTree
@@ -50,7 +50,7 @@ def failure(read: object, *args: object) -> Code:
     return failed.value.code
 
 
-@pytest.mark.parametrize("read", [reads.get_data, reads.get_children, reads.get_children2])
+@pytest.mark.parametrize("read", [get_data, reads.get_children, reads.get_children2])
 def test_failed_read_sets_no_watch(server: Server, read: object) -> None:
     ear = Connection(2)
     for path, code in (("/none", Code.NONODE), ("/p", Code.NOAUTH), (None, Code.MARSHALLINGERROR)):
@@ -125,9 +125,7 @@ def test_set_watches_fires_missed_events(server: Server) -> None:
     server.write(client, Op.CREATE, create("/new"))
     server.write(client, Op.DELETE, at("/a/b/c"))
     ear = Connection(2)
-    reads.set_watches(
-        server.tree, SetWatches(seen, ["/a", "/a/b", "/gone"], ["/new", "/absent"], ["/", "/a", "/gone"]), ear
-    )
+    set_watches(server.tree, SetWatches(seen, ["/a", "/a/b", "/gone"], ["/new", "/absent"], ["/", "/a", "/gone"]), ear)
     assert ear.events == [
         (3, "/a", -1),
         (2, "/gone", -1),
@@ -144,7 +142,7 @@ def test_set_watches_fires_missed_events(server: Server) -> None:
 def test_missed_events_need_read_permission(server, table, event, auth, readable):
     client = Connection(2, auth)
     tables = {"data": [], "exist": [], "child": []} | {table: ["/p", "/s"]}
-    reads.set_watches(server.tree, SetWatches(0, **tables), client)
+    set_watches(server.tree, SetWatches(0, **tables), client)
     assert client.events == [(event, path, -1) for path in readable]
     assert not server.tree.watches
 
@@ -153,16 +151,16 @@ def test_set_watches_stops_at_null_list(server: Server) -> None:
     """A list that is null ends the request; those before it count (as in ZooKeeper)."""
     ear = Connection(2)
     asked = SetWatches2(0, None, ["/a"], None, None, None)
-    assert failure(reads.set_watches, server.tree, asked, ear) is Code.MARSHALLINGERROR
+    assert failure(set_watches, server.tree, asked, ear) is Code.MARSHALLINGERROR
     assert not server.tree.watches
     asked = SetWatches2(0, [], ["/nowhere"], None, None, None)
-    assert failure(reads.set_watches, server.tree, asked, ear) is Code.MARSHALLINGERROR
+    assert failure(set_watches, server.tree, asked, ear) is Code.MARSHALLINGERROR
     assert server.tree.watches
 
 
 def test_multi_read_response_size_limit(server: Server) -> None:
     part = MultiHeader(Op.GET_DATA, False, -1).encode() + PathWatchRequest("/a", False).encode()
-    asked, told = 2 * part + MULTI_END, 2 * len(reads.get_data(server.tree, "/a", []))
+    asked, told = 2 * part + MULTI_END, 2 * len(get_data(server.tree, "/a", []))
     assert list(multi_read(server.tree, asked, 0, [], told))
     with pytest.raises(RequestTooLong):
         list(multi_read(server.tree, asked, 0, [], told - 1))
@@ -206,7 +204,7 @@ def test_multi_read_equals_get_data_for_every_stored_form(state, auth) -> None:
     expected = b""
     for path in paths:
         try:
-            expected += MultiHeader(Op.GET_DATA, False, 0).encode() + reads.get_data(tree, path, auth)
+            expected += MultiHeader(Op.GET_DATA, False, 0).encode() + get_data(tree, path, auth)
         except RequestFailed as failure:
             expected += MultiHeader(Op.ERROR, False, failure.code).encode() + IntResponse(failure.code).encode()
     assert found == expected + MULTI_END

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given, strategies as st
 
-from tests.tree.kit import Connection, Server, at, create, listed, multi, set_acl, set_data
+from tests.tree.kit import Connection, Server, at, create, get_data, listed, multi, set_acl, set_data, set_watches
 from trioquorum.errors import RequestFailed
 from trioquorum.tree import reads
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity
@@ -288,20 +288,20 @@ def server() -> Server:
     ("how", "data", "child"),
     [
         (lambda tree, ear: reads.exists(tree, "/p", [], ear), Mode.STANDARD, 0),
-        (lambda tree, ear: reads.get_data(tree, "/p", [], ear), Mode.STANDARD, 0),
+        (lambda tree, ear: get_data(tree, "/p", [], ear), Mode.STANDARD, 0),
         (lambda tree, ear: reads.get_children(tree, "/p", [], ear), 0, Mode.STANDARD),
         (lambda tree, ear: reads.get_children2(tree, "/p", [], ear), 0, Mode.STANDARD),
         (lambda tree, ear: reads.add_watch(tree, "/p", 0, ear), Mode.PERSISTENT, Mode.PERSISTENT),
         (lambda tree, ear: reads.add_watch(tree, "/p", 1, ear), Mode.RECURSIVE, 0),
         (lambda tree, ear: reads.get_acl(tree, "/p", []), 0, 0),
-        (lambda tree, ear: reads.set_watches(tree, SetWatches2(99, ["/p"], [], [], [], []), ear), Mode.STANDARD, 0),
-        (lambda tree, ear: reads.set_watches(tree, SetWatches2(99, [], [], ["/p"], [], []), ear), 0, Mode.STANDARD),
+        (lambda tree, ear: set_watches(tree, SetWatches2(99, ["/p"], [], [], [], []), ear), Mode.STANDARD, 0),
+        (lambda tree, ear: set_watches(tree, SetWatches2(99, [], [], ["/p"], [], []), ear), 0, Mode.STANDARD),
         (
-            lambda tree, ear: reads.set_watches(tree, SetWatches2(0, [], [], [], ["/p"], []), ear),
+            lambda tree, ear: set_watches(tree, SetWatches2(0, [], [], [], ["/p"], []), ear),
             Mode.PERSISTENT,
             Mode.PERSISTENT,
         ),
-        (lambda tree, ear: reads.set_watches(tree, SetWatches2(0, [], [], [], [], ["/p"]), ear), Mode.RECURSIVE, 0),
+        (lambda tree, ear: set_watches(tree, SetWatches2(0, [], [], [], [], ["/p"]), ear), Mode.RECURSIVE, 0),
     ],
 )
 def test_each_read_registers_expected_watch(server: Server, how: object, data: int, child: int) -> None:

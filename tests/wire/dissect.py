@@ -34,7 +34,6 @@ from trioquorum.wire.quorum import (
     QuorumPacket,
     decode_ack_epoch,
     decode_jute,
-    decode_leader_info,
     decode_learner_info,
     decode_request,
     decode_revalidate,
@@ -218,7 +217,8 @@ def _learner_info(data: bytes) -> Dissected:
 
 
 def _leader_info(data: bytes) -> Dissected:
-    return [("leader_protocol_version", decode_leader_info(data))], encode_leader_info(decode_leader_info(data))
+    version = int.from_bytes(data[:4], signed=True)
+    return [("leader_protocol_version", version)], encode_leader_info(version)
 
 
 def _ack_epoch(data: bytes) -> Dissected:

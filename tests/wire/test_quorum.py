@@ -14,7 +14,6 @@ from trioquorum.wire.quorum import (
     QuorumPacket,
     decode_ack_epoch,
     decode_jute,
-    decode_leader_info,
     decode_learner_info,
     decode_packets,
     decode_request,
@@ -239,7 +238,7 @@ def test_nonzero_byte_decodes_as_valid_session() -> None:
 @settings(deadline=None)
 def test_ack_epoch_and_leader_info_round_trip(value: int) -> None:
     assert decode_ack_epoch(encode_ack_epoch(value)) == value
-    assert decode_leader_info(encode_leader_info(value)) == value
+    assert encode_leader_info(value) == value.to_bytes(4, signed=True)
 
 
 def test_legacy_learner_info_formats() -> None:
@@ -255,7 +254,6 @@ def test_legacy_learner_info_formats() -> None:
     ("decode", "needed"),
     [
         (decode_learner_info, 8),
-        (decode_leader_info, 4),
         (decode_ack_epoch, 4),
         (decode_request, 16),
         (decode_revalidate, 12),

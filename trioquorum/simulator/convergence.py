@@ -12,7 +12,6 @@ from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
-from trioquorum.simulator.committed_history import CommittedHistory, read_logs
 from trioquorum.storage.advice import Remedy, diagnose
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -117,17 +116,3 @@ async def _flushed(peers: Sequence[MemoryPeer]) -> None:
 def _config_node(tree: DataTree) -> tuple[bytes | None, bytes]:
     node = tree.nodes[CONFIG]
     return node.data, node.stat
-
-
-async def converged_history(ensemble: MemoryEnsemble) -> CommittedHistory:
-    """Return the committed history, read from the logs of all peers, with the tree that they now hold.
-
-    Raises:
-        InvariantViolation: peers differ, or the history does not produce the tree.
-        trio.TooSlowError, ConnectFailed, RequestFailed: the ensemble does not converge.
-    """
-    tree = await converged_tree(ensemble)
-    disks = [ensemble.peers[peer].disk for peer in ensemble.running()]
-    truth = CommittedHistory(await read_logs(*disks, committed=set(ensemble.safety.history)), tree)
-    trees.check_matches_model(truth)
-    return truth

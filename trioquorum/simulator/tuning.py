@@ -1,7 +1,7 @@
-"""The settings that only tuned plans vary, and the reason for each setting that no plan varies.
+"""The settings that only tuned plans vary.
 
 A tuned plan stands for an ensemble whose operator has changed many defaults at once. ``tests/simulator/test_tuning.py``
-fails for a setting that is neither drawn by some seed nor listed in ``NOT_DRAWN``.
+fails for a setting that is neither drawn by some seed nor listed there with a reason.
 """
 
 from collections.abc import Mapping, Sequence
@@ -91,18 +91,3 @@ LOCAL_DELAY_S: Final = 0.0005
 
 LOST_DISK_SHARE: Final = 0.7
 """Fraction of tuned plans with reconfigurations in which disks are also replaced."""
-
-_SOCKETS: Final = "it concerns real sockets or processes, which the fault tests with real processes cover"
-
-NOT_DRAWN: Final[Mapping[str, str]] = {
-    "four_letter_words": "it restricts remote addresses, and simulated clients have none",
-    "quorum_listen_on_all_ips": _SOCKETS,
-    "client_listen_backlog": _SOCKETS,
-    "client_keep_alive": _SOCKETS,
-    "client_processes": _SOCKETS,
-    "tls_handshakes_max": _SOCKETS,
-    "force_sync": "disabling it gives up the durability that every run checks",
-    "trust_missing_snapshot": "it accepts lost files as the whole history, which every run must detect",
-    "emulate_353_ttl_nodes": "it only decodes snapshots of ZooKeeper 3.5.3, which no simulated peer writes",
-    "peer_frame_bytes_max": "it is never below 10 MiB in effect, and no simulated frame comes near that",
-}

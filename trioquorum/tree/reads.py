@@ -104,14 +104,8 @@ def exists(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None
     return node.stat
 
 
-def get_data(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None) -> bytes:
-    """Serve getData: return the encoded data and stat."""
-    record = get_record(tree, path, auth, watcher)
-    return record if isinstance(record, bytes) else encode_buffer(record.data) + record.stat
-
-
 def get_record(tree: DataTree, path: str | None, auth: Auth, watcher: Watcher | None = None) -> NodeRecord:
-    """Serve getData like ``get_data``, but return very large data separately from the stat to avoid a copy."""
+    """Serve getData: return the encoded data and stat, or very large data separately from the stat to avoid a copy."""
     node = node_to_read(tree, path, auth)
     if watcher is not None and path is not None:
         tree.watches.add_data(path, watcher)
@@ -206,13 +200,6 @@ def remove_watches(tree: DataTree, path: str | None, kind: int, watcher: Watcher
         raise RequestFailed(Code.MARSHALLINGERROR)
     if not tree.watches.remove(path, watcher, kind):
         raise RequestFailed(Code.NOWATCHER)
-    return b""
-
-
-def set_watches(tree: DataTree, requested: SetWatches | SetWatches2, watcher: Watcher) -> bytes:
-    """Serve setWatches in one step; see ``set_watches_in_slices``."""
-    for _ in set_watches_in_slices(tree, requested, watcher):
-        pass
     return b""
 
 

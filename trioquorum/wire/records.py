@@ -155,20 +155,6 @@ class Stat(Record):
     pzxid: Long
 
 
-class StatPersisted(Record):
-    """A znode's stat as stored in snapshots: 60 bytes; ``cversion`` counts creates only."""
-
-    czxid: Long
-    mzxid: Long
-    ctime: Long
-    mtime: Long
-    version: Int
-    cversion: Int
-    aversion: Int
-    ephemeral_owner: Long
-    pzxid: Long
-
-
 class ConnectRequest(Record):
     """First frame of a client, without the optional trailing readOnly byte."""
 
