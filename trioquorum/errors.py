@@ -141,7 +141,7 @@ class NotRestored(TrioquorumError):
 
 
 class Code(IntEnum):
-    """ZooKeeper result codes (client-protocol §9)."""
+    """ZooKeeper result codes."""
 
     OK = 0
     SYSTEMERROR = -1

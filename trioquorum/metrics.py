@@ -1,4 +1,4 @@
-"""A peer's metrics under ZooKeeper's names (config §7), like ``ServerMetrics``: counted directly or derived from
+"""A peer's metrics under ZooKeeper's names, like ``ServerMetrics``: counted directly or derived from
 events.
 """
 

@@ -1,4 +1,4 @@
-"""Security settings and their checks: ``[auth]``, ``[tls]``, ``[peer_tls]`` and ``[peer_sasl]`` (config §4)."""
+"""Security settings and their checks: ``[auth]``, ``[tls]``, ``[peer_tls]`` and ``[peer_sasl]``."""
 
 from typing import Final, Literal
 

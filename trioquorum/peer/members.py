@@ -399,7 +399,7 @@ class Members:
     # Between roles
 
     def on_vote_config(self, text: str) -> bool:
-        """Handle a vote's configuration. Return True if it is newer, so the election must restart (§5.1.2)."""
+        """Handle a vote's configuration. Return True if it is newer, so the election must restart (§5.1)."""
         if not self._enabled:
             return False
         try:

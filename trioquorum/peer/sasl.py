@@ -1,4 +1,4 @@
-"""SASL DIGEST-MD5 between peers, like ZooKeeper's SaslQuorumAuthLearner and SaslQuorumAuthServer (quorum-protocol §23).
+"""SASL DIGEST-MD5 between peers, like ZooKeeper's SaslQuorumAuthLearner and SaslQuorumAuthServer.
 
 The exchange is the first traffic on a quorum link, and follows the initial message on an election link. The connecting
 peer calls ``prove`` and the accepting peer ``check``; authentication is mutual. ``peer/java.py`` calls

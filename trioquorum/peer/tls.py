@@ -1,4 +1,4 @@
-"""TLS between peers at ``tcp://`` addresses: ZooKeeper's ``sslQuorum`` (quorum-protocol §23).
+"""TLS between peers at ``tcp://`` addresses: ZooKeeper's ``sslQuorum``.
 
 ``secured`` wraps the TCP transport, so elections and roles do not know whether a link is encrypted. Both ends present a
 certificate that is signed by the ensemble's CA and valid for their address; ``PeerTls`` reloads the files when they

@@ -1,4 +1,4 @@
-"""The audit log (ZooKeeper's ``AuditHelper``; config §8).
+"""The audit log (ZooKeeper's ``AuditHelper``).
 
 Transactions do not contain the client's identities, so the client's own peer logs each write. It records the write when
 it sends it to the leader, and logs it when its transaction commits. The record belongs neither to the connection nor to

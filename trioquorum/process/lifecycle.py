@@ -23,7 +23,7 @@ from trioquorum.process.huge_pages import collapse_memory
 from trioquorum.process.output import QueuedStream
 from trioquorum.transport import Address
 
-# Exit codes (config §9) and error messages
+# Exit codes and error messages
 
 
 class Exit(IntEnum):

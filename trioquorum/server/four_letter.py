@@ -1,4 +1,4 @@
-"""ZooKeeper's four-letter words (``FourLetterCommands``): plain-text commands on the client port (config §5, §7).
+"""ZooKeeper's four-letter words (``FourLetterCommands``): plain-text commands on the client port (config §5).
 
 ``answer`` checks the whitelist and dispatches to one function per word. These are generators, so that a long reply does
 not block the event loop: each yields pieces of text, and an empty piece is a yield point. Programs parse the output, so
@@ -40,7 +40,7 @@ from trioquorum.zab.reconfig import SID_MAX
 
 # Access control for four-letter words.
 #
-# Some words reveal session ids, which are equivalent to their passwords (client-protocol §3.3), client addresses, and
+# Some words reveal session ids, which are equivalent to their passwords (client-protocol §3), client addresses, and
 # znodes protected by ACLs; others reset statistics. Unless the operator configures a whitelist, these are answered only
 # on loopback.
 

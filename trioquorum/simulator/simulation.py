@@ -458,7 +458,7 @@ class Run:
             sessions.check_sessions_survive(self.history, quiet=quiet, still=nemesis.still)
         syncs_throttled = self.plan.settings.keys() & {"snapshot_syncs_max", "diff_syncs_max"}
         if short_epochs or (syncs_throttled and self.plan.observers):
-            return  # A full epoch ends (quorum-protocol §16.1), and throttled observers are rejected (§8.6).
+            return  # A full epoch ends (quorum-protocol §16.1), and throttled observers are rejected (§8).
         # A peer that fell silent earlier times out this much later.
         calm = (calm[0], (healed_at + silence_s, math.inf))
         # Otherwise other clients' requests cause disconnects (client-protocol §18).

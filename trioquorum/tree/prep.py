@@ -347,7 +347,7 @@ def next_version(current: int, expected: int) -> int:
 def check_create_mode(op: int, flags: int, ttl_ms: int, *, extended_types: bool) -> None:
     """Validate the flags and TTL of a create; this precedes all other checks.
 
-    Opcode and flags must agree (trap 16): ZooKeeper accepts createTTL with plain flags and then cannot apply it. But
+    Opcode and flags must agree: ZooKeeper accepts createTTL with plain flags and then cannot apply it. But
     create and create2 with container flags make a plain node, as in ZooKeeper: aiozk creates every parent that way.
 
     Raises:

@@ -65,7 +65,7 @@ def encode_connect_response(response: ConnectResponse, read_only: bool | None) -
 
 
 def session_password(session: int) -> bytes:
-    """Derive a session's 16-byte password from its id with Java's ``Random`` (client-protocol §3.3).
+    """Derive a session's 16-byte password from its id with Java's ``Random`` (client-protocol §3).
 
     The password is a checksum, not a secret.
     """

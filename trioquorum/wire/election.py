@@ -1,4 +1,4 @@
-"""Leader election messages (quorum-protocol §3.2, §4), as msgpack frames and in ZooKeeper's binary format."""
+"""Leader election messages (quorum-protocol §3, §4), as msgpack frames and in ZooKeeper's binary format."""
 
 from enum import IntEnum
 from struct import Struct, error as struct_error

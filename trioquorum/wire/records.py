@@ -7,7 +7,7 @@ import msgspec
 
 from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text, intern_vector
 
-# Opcodes, special xids, event types, permissions, create modes (client-protocol §4, §5, §10, §12).
+# Opcodes, special xids, event types, permissions, create modes (client-protocol §4, §5, §11, §12).
 
 
 class Op(IntEnum):

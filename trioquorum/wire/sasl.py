@@ -197,7 +197,7 @@ def _response_digest(secret: bytes, directives: Mapping[str, bytes], method: byt
     return _md5(b":".join(parts)).hex().encode()
 
 
-# SASL DIGEST-MD5 between peers (quorum-protocol §23), ZooKeeper's QuorumAuthPacket.
+# SASL DIGEST-MD5 between peers, ZooKeeper's QuorumAuthPacket.
 #
 # The initiator authenticates first, then the acceptor. Each step is a packet that starts with a magic number which no
 # other message on these links starts with.

@@ -1,4 +1,4 @@
-"""Tie-breaking between duplicate election links, and dead link detection (quorum-protocol §3.3).
+"""Tie-breaking between duplicate election links, and dead link detection (quorum-protocol §3).
 
 Between two peers, the link dialled by the higher id is kept, as in ZooKeeper's QuorumCnxManager. The lower id dials
 too, but only to request a call-back, which tells the other peer that it is up.

@@ -111,7 +111,7 @@ class QuorumConfig:
         return "\n".join([*lines, f"version={self.version:x}"])
 
     def __eq__(self, other: object) -> bool:
-        """Configurations are equal if their versions or their members are equal (§20.4)."""
+        """Configurations are equal if their versions or their members are equal."""
         if not isinstance(other, QuorumConfig):
             return NotImplemented
         return self.version == other.version or self.members == other.members

@@ -159,7 +159,7 @@ class _PlanBuilder:
 
 
 class SyncThrottle:
-    """Limits concurrent learner synchronizations to ``limit`` (quorum-protocol §8.6; LearnerSyncThrottler).
+    """Limits concurrent learner synchronizations to ``limit`` (quorum-protocol §8; LearnerSyncThrottler).
 
     An essential sync, which a quorum may need, counts towards the limit but is never refused.
     """

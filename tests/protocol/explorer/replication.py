@@ -2,7 +2,7 @@
 
 The election, which ``election.py`` checks, is replaced by its worst case: any voter with a history may consider itself
 elected at any time, and any peer may follow it. Safety depends on only one of its decisions: which leader a voter
-without an epoch joins (quorum-protocol §5.3.3). For that, this model runs the production ``Election``.
+without an epoch joins (quorum-protocol §5.3). For that, this model runs the production ``Election``.
 
 Links are FIFO. When one end closes a link, the other does not notice, and what was sent before can still arrive. A
 timeout is a peer that takes another role, which it can do at any moment.
@@ -237,7 +237,7 @@ class ReplicationModel(Model):
         if sid not in world.peer(sid).committed.voters or not world.peer(sid).log:
             return None
         for other in group:
-            # The election has the candidate fetch the history of a voter of a pending configuration (§5.3.5).
+            # The election has the candidate fetch the history of a voter of a pending configuration (§5.3).
             me = world.peer(sid)
             if other in me.last_seen.voters - me.committed.voters and may_fetch(me, world.peer(other)):
                 world.transfer(sid, other)

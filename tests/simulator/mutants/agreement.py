@@ -72,7 +72,7 @@ def epoch_of_a_new_leader_is_an_old_one(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant(
-    "quorum-protocol §11.2, acceptedEpoch",
+    "quorum-protocol §11, acceptedEpoch",
     "one epoch is promised once",
     PROMISED,
     kinds=("break_links", "cut"),

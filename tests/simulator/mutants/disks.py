@@ -70,7 +70,7 @@ def _reordered(patch: pytest.MonkeyPatch, step: str, early: type, *, last: bool 
     patch.setattr(Learner, step, hasty)
 
 
-@mutant("quorum-protocol §25, own traps", PROMISE, flush_s=0.005)
+@mutant("quorum-protocol §11", PROMISE, flush_s=0.005)
 def accepted_epoch_behind_ackepoch(patch: pytest.MonkeyPatch) -> None:
     _reordered(patch, "_accept_epoch", SetAcceptedEpoch, last=True)
 
@@ -85,7 +85,7 @@ def newleader_acknowledged_before_the_flush(patch: pytest.MonkeyPatch) -> None:
     _reordered(patch, "_on_new_leader", SendPacket)
 
 
-@mutant("quorum-protocol §11.3", HISTORY)
+@mutant("quorum-protocol §11", HISTORY)
 def current_epoch_of_a_learner_only_in_memory(patch: pytest.MonkeyPatch) -> None:
     real = Learner._on_new_leader
 
@@ -105,7 +105,7 @@ def _only_in_memory(patch: pytest.MonkeyPatch, setter: str, field: str) -> None:
     patch.setattr(Epochs, setter, remember)
 
 
-@mutant("quorum-protocol §7.1.8", "currentEpoch first, then NEWLEADER")
+@mutant("quorum-protocol §7.1", "currentEpoch first, then NEWLEADER")
 def current_epoch_of_the_leader_only_in_memory(patch: pytest.MonkeyPatch) -> None:
     _only_in_memory(patch, "set_current", "current")
 

@@ -32,7 +32,7 @@ def vote_with_what_is_applied(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Database, "fast_forward", forget)
 
 
-@mutant("quorum-protocol §5.2.5", "an election needs a quorum", kinds=("partition", "cut"), seeds=3)
+@mutant("quorum-protocol §5.2", "an election needs a quorum", kinds=("partition", "cut"), seeds=3)
 def elected_by_one_vote(patch: pytest.MonkeyPatch) -> None:
     def any_will_do(self: Election, sids: Iterable[int]) -> bool:
         return bool(list(sids))
@@ -40,12 +40,12 @@ def elected_by_one_vote(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "_has_all_quorums", any_will_do)
 
 
-@mutant("quorum-protocol §5.2.8", KNOWS, kinds=("crash", "crash_all", "crash_at"), seeds=6)
+@mutant("quorum-protocol §5.2", KNOWS, kinds=("crash", "crash_all", "crash_at"), seeds=6)
 def highest_id_wins(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "_beats", lambda self, new, old: new.leader > old.leader)
 
 
-@mutant("quorum-protocol §5.2.8", KNOWS, kinds=("crash_all", "crash_at"), seeds=6, delay_s=0.03, pause_s=0.3)
+@mutant("quorum-protocol §5.2", KNOWS, kinds=("crash_all", "crash_at"), seeds=6, delay_s=0.03, pause_s=0.3)
 def zxid_before_epoch(patch: pytest.MonkeyPatch) -> None:
     """A peer that alone logged a proposal of an old epoch has the highest zxid until the new epoch has a
     transaction.

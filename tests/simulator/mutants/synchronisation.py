@@ -155,7 +155,7 @@ def truncation_that_failed_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Database, "truncate", fail)
 
 
-@mutant("quorum-protocol §22.2", *CUT_WRONG, **CUT_BACK)
+@mutant("quorum-protocol §22", *CUT_WRONG, **CUT_BACK)
 def truncation_in_memory_only(patch: pytest.MonkeyPatch) -> None:
     real_truncations_only(patch)
 

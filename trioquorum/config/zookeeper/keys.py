@@ -1,4 +1,4 @@
-"""Maps the keys of ``zoo.cfg`` to settings (config §3, §4).
+"""Maps the keys of ``zoo.cfg`` to settings.
 
 ``KEYS``, at the end, has one row per key: how ZooKeeper parses its value, and the corresponding setting. A setting's
 type, default and meaning are declared once, in its struct; ``ops/docgen/configuration.py`` generates the manual from

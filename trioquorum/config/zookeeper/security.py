@@ -1,4 +1,4 @@
-"""The security keys of ``zoo.cfg`` (config §4): authentication and TLS, for clients and between peers."""
+"""The security keys of ``zoo.cfg``: authentication and TLS, for clients and between peers."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -284,7 +284,7 @@ def _require_choice(entry: Entry, value: str, known: tuple[str, ...]) -> str:
     return value
 
 
-# TLS and SASL between peers (config §4)
+# TLS and SASL between peers
 
 _TLS: Final = "sslQuorum"
 _PORT_UNIFICATION: Final = "portUnification"

@@ -1,4 +1,4 @@
-"""Loads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig``, like ``QuorumPeerConfig`` (config §1–4).
+"""Loads ``zoo.cfg``, its dynamic file and ``myid`` into a ``ServerConfig``, like ``QuorumPeerConfig`` (config §1–2).
 
 ``load_zoo_cfg`` gets the entries from ``entries.py``, maps them to settings with ``keys.py``, ``servers.py`` and
 ``security.py``, and validates the result like a ``peers.toml``. ``translate_error`` maps validation errors back to

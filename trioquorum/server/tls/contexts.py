@@ -1,4 +1,4 @@
-"""TLS contexts (ZooKeeper's ``X509Util``) and host name verification (``ZKTrustManager``); see config §4.
+"""TLS contexts (ZooKeeper's ``X509Util``) and host name verification (``ZKTrustManager``).
 
 Contexts are built from PEM files or Java key stores, and ``Certificates`` rebuilds them when the files change. They are
 used for client ports, and by ``peer/tls.py`` between peers.

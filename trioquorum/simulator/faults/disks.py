@@ -163,7 +163,7 @@ async def void_promise(nemesis: Nemesis, fault: Fault) -> None:
     """Make the only follower that has logged a proposal reconnect before that proposal is committed.
 
     In every second case the leader's disk works as well. The follower may then have replied to its clients while its
-    last ACK is lost with the link. Either way its log must not be truncated (quorum-protocol §27.4).
+    last ACK is lost with the link. Either way its log must not be truncated (quorum-protocol §27).
     """
     ensemble, leader = nemesis.ensemble, nemesis.ensemble.leader()
     followers = [peer for peer, it in ensemble.peers.items() if it.established and it.established.role == "follower"]

@@ -26,12 +26,12 @@ trees match their recorded digests                         P ours (e)
 a digest matches its recomputation                         P ours (e)
 a learner applies only commits                             P Integrity, T 2
 **quorums** (terms.py)
-an election needs a quorum                                 §5.2.5
-the leader is as up to date as its voters                  §5.2.8
-a peer that has served votes with its history              §5.2.8
+an election needs a quorum                                 §5.2
+the leader is as up to date as its voters                  §5.2
+a peer that has served votes with its history              §5.2
 a quorum promised to follow                                §7.1 rule A
 a quorum took over the history                             §7.2 rule N
-one epoch is promised once                                 §11.2.2, acceptedEpoch
+one epoch is promised once                                 §11, acceptedEpoch
 **memberships** (terms.py)
 one version, one membership                                §19.1
 a membership never goes back                               §19.6
@@ -64,12 +64,12 @@ an up-to-date learner gets no snapshot                     §9
 a sound ensemble keeps its links                           §17
 **disks** (order.py, terms.py)
 acceptedEpoch first, then LEADERINFO                       D, §7.1 rule E
-acceptedEpoch first, then ACKEPOCH                         D, §25 own traps
+acceptedEpoch first, then ACKEPOCH                         D, §11
 history first, then currentEpoch                           D, T 22
 history and currentEpoch first, then the ACK of NEWLEADER  D, T 21, 22
 the membership first, then the ACK of NEWLEADER            §19.3
 a proposed membership first, then its ACK                  §19.3
-currentEpoch first, then NEWLEADER                         §7.1.8
+currentEpoch first, then NEWLEADER                         §7.1
 the log first, then ACK                                    D, §12
 a quorum's disks first, then COMMIT                        §16.4
 a quorum's disks first, then the answer                    D, §27
@@ -81,7 +81,7 @@ a vote matches the disk                                    D, T 12
 **roles and sessions** (terms.py, checker.py)
 a role sends nothing after it ends                         T 27
 a looking peer logs nothing                                T 27
-the log is drained before the next role                    D, §22.1
+the log is drained before the next role                    D, §22
 a session ends once                                        client-protocol §17.3
 only a leader expires sessions                             client-protocol §17.3
 ephemerals have a live session                             P ours (f)

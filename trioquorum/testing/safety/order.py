@@ -124,7 +124,7 @@ class Order:
             logged=logged,
         )
         if zxid_epoch(zxid) == epoch and learner in self.terms.of(epoch, leader).synced:
-            self._acked[learner] = zxid  # A rejoining follower's position counts as an ACK (quorum-protocol §27.4).
+            self._acked[learner] = zxid  # A rejoining follower's position counts as an ACK (quorum-protocol §27).
         if counts:
             self.terms.promised(epoch, leader, learner)
 

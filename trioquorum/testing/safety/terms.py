@@ -154,7 +154,7 @@ class Terms:
         """Check that the votes that ``peer`` counted form a quorum.
 
         An oracle may elect without a quorum, and one of two voters rejoins the other even if that one has no followers
-        (quorum-protocol §5.2.7c). A leader also needs quorums of a pending configuration and of former server lists; a
+        (quorum-protocol §5.2). A leader also needs quorums of a pending configuration and of former server lists; a
         peer that joins a leader uses the current or a former committed configuration.
         """
         configs, former = self._view.configs(peer), self._view.former(peer)
