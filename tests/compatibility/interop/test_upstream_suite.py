@@ -62,7 +62,7 @@ def test_only_passing_tests_count_as_alike(tmp_path):
 
 
 def test_every_exclusion_has_a_reason_and_deliberate_ones_are_documented():
-    differences = (Path(__file__).parents[3] / "ops/docs/differences.md").read_text(encoding="utf-8")
+    differences = (Path(__file__).parents[3] / "ops/docs/verification.md").read_text(encoding="utf-8")
     for test, reason in EXCLUDED.items():
         name = test.partition("#")[0]
         assert name in CLASSES

@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.protocol.scripts.runner import scripts
+from tests.protocol.scripts.test_traps import ELSEWHERE
+
 ROOT = Path(__file__).parents[3]
 CHAPTERS = {page.stem: page for page in (ROOT / "ops/docs/protocol").glob("*.md") if page.stem != "README"}
 FOLDERS = ["trioquorum", "transports", "tests", "bench", "ops"]
@@ -33,7 +36,7 @@ def sections(page: Path) -> set[str]:
 
 
 SECTIONS = {name: sections(page) for name, page in CHAPTERS.items()}
-TRAPS = {row for page in CHAPTERS.values() for row in re.findall(r"^\| (\d+) \|", page.read_text(), re.MULTILINE)}
+TRAPS = {str(int(script.name[:2])) for script in scripts("traps")} | set(map(str, ELSEWHERE))
 
 
 def read(file: Path) -> str:

@@ -11,6 +11,8 @@ from tests.protocol.explorer.scenarios import SCENARIOS
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "ops/docs/guarantees.md").read_text()
 SECTIONS = dict(re.findall(r"^## (.+)\n((?:(?!## ).*\n)+)", TEXT, re.MULTILINE))
+del SECTIONS["Other limits"]
+CHECKS = (ROOT / "ops/docs/verification.md").read_text().partition("## What checks each guarantee")[2]
 TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
 
@@ -20,6 +22,7 @@ def test_the_page_has_every_subject():
         "Ordering",
         "Sync",
         "Sessions",
+        "Locks",
         "Watches",
         "Availability",
         "Lost disks",
@@ -29,13 +32,14 @@ def test_the_page_has_every_subject():
 
 @pytest.mark.parametrize("subject", SECTIONS)
 def test_a_guarantee_has_assumptions_a_comparison_and_tests(subject):
-    rows = dict(re.findall(r"^\| (\w+) \| (.+) \|$", SECTIONS[subject], re.MULTILINE))
-    assert rows.keys() >= {"assumes", "ZooKeeper", "tests"}
-    assert TEST.search(rows["tests"])
-    assert set(re.findall(r"`([\w-]+)`", rows.get("searches", ""))) <= SCENARIOS.keys()
+    assert "\n**Assumes:** " in SECTIONS[subject]
+    assert "\n**ZooKeeper** " in SECTIONS[subject]
+    [(scenarios, tests)] = re.findall(rf"^\| {subject} \| (.+) \| (.+) \|$", CHECKS, re.MULTILINE)
+    assert TEST.search(tests)
+    assert set(re.findall(r"`([\w-]+)`", scenarios)) <= SCENARIOS.keys()
 
 
-@pytest.mark.parametrize(("file", "name"), sorted(set(TEST.findall(TEXT))))
+@pytest.mark.parametrize(("file", "name"), sorted(set(TEST.findall(CHECKS))))
 def test_a_named_test_exists(file, name):
     functions = (ast.FunctionDef, ast.AsyncFunctionDef)
     assert name in [node.name for node in ast.parse((ROOT / file).read_text()).body if isinstance(node, functions)]

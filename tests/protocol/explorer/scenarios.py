@@ -1,4 +1,4 @@
-"""The bounds that are searched. ``ops/docs/verification.md`` lists them with their state counts."""
+"""The bounds that are searched. ``state_counts.toml`` has the number of states of each."""
 
 from itertools import combinations, permutations
 

@@ -1,7 +1,7 @@
 """Exhaustive searches over the production state machines (``ops/docs/verification.md``)."""
 
 import gc
-import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from tests.protocol.scripts.runner import run_script, scripts
 from tests.zab.kit import config
 from trioquorum.zab.leader import Leader
 
-PAGE = Path(__file__).parents[3] / "ops/docs/verification.md"
+STATE_COUNTS = tomllib.loads(Path(__file__).with_name("state_counts.toml").read_text())
 
 pytestmark = pytest.mark.skipif(
     not hasattr(Leader(1, config(1), epoch=1), "__dict__"), reason="not applicable: compiled machines cannot be copied"
@@ -31,17 +31,12 @@ def no_garbage_collection():
     gc.enable()
 
 
-def documented_states(name):
-    row = re.search(rf"`{name}` \(([\d,]+)\)", PAGE.read_text())
-    return row and int(row[1].replace(",", ""))
-
-
 @pytest.mark.parametrize("name", sample(SCENARIOS | NIGHTLY_SCENARIOS, long=SCENARIOS))
 def test_every_reachable_state_is_safe_and_live(name):
     result = search((SCENARIOS | NIGHTLY_SCENARIOS)[name].model())
     assert result.violation is None, f"save this in tests/protocol/scripts/explorer:\n{script_of(name, result.path)}"
     # A search that collapses to a few states would check nothing.
-    assert result.states >= documented_states(name) / 2, f"update {PAGE.name}"
+    assert result.states >= STATE_COUNTS[name] / 2, "update state_counts.toml"
 
 
 @pytest.mark.long
@@ -76,8 +71,8 @@ def test_script(path, monkeypatch, request):
     run_script(path, Stage(monkeypatch), rewrite=request.config.getoption("--rewrite"))
 
 
-def test_the_page_lists_every_scenario():
-    assert [name for name in SCENARIOS | NIGHTLY_SCENARIOS if not documented_states(name)] == []
+def test_every_scenario_has_a_state_count():
+    assert [name for name in SCENARIOS | NIGHTLY_SCENARIOS if not STATE_COUNTS.get(name)] == []
 
 
 class Counter:
