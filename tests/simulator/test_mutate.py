@@ -1,31 +1,38 @@
-"""Mutations can be generated for any module and are valid Python, and a run finds an obvious one."""
+"""The mutation tool generates valid bugs, and counts only the failures that a bug has caused."""
 
 import ast
-import gc
 import os
 import signal
+import subprocess
+import sys
 from functools import cache
-from types import FunctionType
 
 import pytest
 
-from tests.simulator.mutate import trial
-from tests.simulator.mutate.places import all_bugs, bugs_of
-from tests.simulator.mutate.planting import plant
-from tests.simulator.mutate.score import Places, Verdict, likely, sample, table
-from tests.simulator.mutate.trial import ROOT, Ran, hunt
+from tests.simulator.mutate.checks import Check, seed_checks
+from tests.simulator.mutate.hunting import Hunter, Journal
+from tests.simulator.mutate.places import ROOT, bugs_of, read_sources
+from tests.simulator.mutate.planting import Planter
+from tests.simulator.mutate.score import is_too_low, likely, sample
+from tests.simulator.mutate.trial import Trial, run_forked
 from trioquorum import __version__
 from trioquorum.process.build import BUILD
-from trioquorum.tree import data_tree
-from trioquorum.zab.leader import Leader
 
 pytestmark = pytest.mark.skipif(
     __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
 )
 
-BUGS = cache(lambda: all_bugs(ROOT))
+BUGS = cache(lambda: [bug for file, source in read_sources().items() for bug in bugs_of(file, source)])
 
-NODES = "trioquorum/tree/data_tree.py"
+CLAMP_FILE = "trioquorum/zab/__init__.py"
+"""An importable module that has no functions of its own."""
+
+CLAMP = b"""
+def clamp(value):
+    if value > 10:
+        return "high"
+    return "low"
+"""
 
 SOURCE = b"""
 def work(queue, limit):
@@ -67,54 +74,113 @@ def test_larger_sample_extends_smaller_sample() -> None:
     assert sample(bugs, 30, 7)[:10] == sample(bugs, 10, 7)
 
 
-@pytest.mark.realtime
+@pytest.fixture
+def clamp():
+    """The function in ``CLAMP``, compiled as if it were in ``CLAMP_FILE``."""
+    namespace = {}
+    exec(compile(CLAMP, str(ROOT / CLAMP_FILE), "exec"), namespace)  # noqa: S102
+    return namespace["clamp"]
+
+
+def hunt(kind, checks, directory, budget_s=60):
+    """Hunt the bug of ``kind`` in ``clamp``. The ``checks`` are functions that return whether they pass."""
+    planter = Planter({CLAMP_FILE: CLAMP})
+    hunter = Hunter(planter, Journal(directory, planter.bugs), budget_s)
+    named = [Check(f"file::{name}", lambda _, run=run: "" if run() else "failed") for name, run in checks.items()]
+    hunter.survey(named)
+    return hunter.hunt(next(bug for bug in planter.bugs if bug.kind == kind), named)
+
+
+def test_bug_is_caught_by_the_check_that_it_fails(clamp, tmp_path):
+    checks = {"weak": lambda: clamp(3) is not None, "strong": lambda: clamp(3) == "low"}
+    assert hunt("condition", checks, tmp_path).caught_by == "file::strong"
+    assert clamp(3) == "low", "the bug is planted only in forked processes"
+
+
+def test_comparison_is_triggered_only_at_its_boundary(clamp, tmp_path):
+    checks = {"below": lambda: clamp(3) == "low", "above": lambda: clamp(30) == "high"}
+    verdict = hunt("comparison", checks, tmp_path)
+    assert (verdict.caught_by, verdict.triggering) == ("", 0)
+    assert verdict.describe(CLAMP).splitlines()[:4] == [
+        f"SURVIVED {CLAMP_FILE}:3:comparison:31 in clamp: tried 0 of the 0 checks that trigger it",
+        "      def clamp(value):",
+        "    - if value > 10:",
+        "    + if value >= 10:",
+    ]
+    assert hunt("comparison", checks | {"at": lambda: clamp(10) == "low"}, tmp_path).caught_by == "file::at"
+
+
+def test_check_that_fails_without_the_bug_catches_nothing(clamp, tmp_path):
+    verdict = hunt("condition", {"broken": lambda: clamp(3) == "neither"}, tmp_path)
+    assert (verdict.caught_by, verdict.triggering) == ("", 0)
+
+
+def count_run(file):
+    """Return how often this function was called with ``file``, in any process."""
+    with file.open("ab") as calls:
+        calls.write(b".")
+        return calls.tell()
+
+
+@pytest.mark.parametrize("failing_runs", [{2}, {2, 3, 4}], ids=["once", "from then on"])
+def test_flaky_check_catches_nothing(clamp, tmp_path, failing_runs):
+    verdict = hunt(
+        "condition", {"flaky": lambda: clamp(3) and count_run(tmp_path / "runs") not in failing_runs}, tmp_path
+    )
+    assert (verdict.caught_by, verdict.tried) == ("", 1)
+
+
+def test_resumed_hunt_runs_only_new_checks(clamp, tmp_path):
+    checks = {"weak": lambda: clamp(3) and count_run(tmp_path / "runs")}
+    assert hunt("condition", checks, tmp_path, budget_s=0).tried == 0
+    assert hunt("condition", checks, tmp_path).tried == 1
+    assert hunt("condition", checks | {"strong": lambda: clamp(3) == "low"}, tmp_path).caught_by == "file::strong"
+    assert (tmp_path / "runs").stat().st_size == 2, "one survey and one trial"
+
+
+def spin(_):
+    while True:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("run", "failure"),
+    [
+        (spin, "still running"),
+        (lambda _: signal.pause(), "still blocked"),
+        (lambda _: os.kill(os.getpid(), signal.SIGKILL), "the process died"),
+    ],
+    ids=["loop", "deadlock", "crash"],
+)
+def test_check_that_does_not_return_fails(run, failure):
+    """The loop outlasts its wall-clock timeout, which must not end a process that is merely slow."""
+    ((_, outcome),) = run_forked([Trial(Check("stuck", run), cpu_s=0.2, wall_s=0.02)], lambda: None)
+    assert outcome.failure.startswith(failure)
+
+
 @pytest.mark.slow
-def test_hunt_detects_mutant_without_side_effects() -> None:
+def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
-    source = (ROOT / file).read_bytes()
-    bug = next(it for it in bugs_of(file, source) if it.kind == "condition" and "outstanding" in it.before)
-    sound = Leader.sync.__code__
-    found = hunt(bug, [0])
-    assert found.seed == 0
-    assert (ROOT / file).read_bytes() == source
-    assert Leader.sync.__code__ is sound
-    verdict = Verdict(bug=bug, reached=1, seed=found.seed, what=found.what)
-    assert ["all", "1", "1", "0", "0", "0"] in [line.split() for line in table([verdict]).splitlines()]
-
-
-@pytest.mark.realtime
-@pytest.mark.slow
-def test_process_crash_counts_as_detection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trial, "simulate", lambda _: os.kill(os.getpid(), signal.SIGKILL))
-    assert "does not end in order: -9" in hunt(BUGS()[0], [0]).what
+    planter = Planter({file: (ROOT / file).read_bytes()})
+    bug = next(it for it in planter.bugs if it.kind == "condition" and "outstanding" in it.before)
+    hunter = Hunter(planter, Journal(tmp_path, planter.bugs), 60)
+    hunter.survey(seed_checks(1))
+    assert hunter.hunt(bug, seed_checks(1)).caught_by == "seeds::0"
 
 
 @pytest.mark.slow
-def test_every_mutation_kind_can_be_applied_to_loaded_code() -> None:
-    bugs = {bug.kind: bug for bug in bugs_of(NODES, (ROOT / NODES).read_bytes())}
-    assert len(bugs) > 3
-    for bug in bugs.values():
-        before = {code: code.__code__ for code in _functions()}
-        try:
-            plant(bug, (ROOT / NODES).read_bytes())
-            assert sum(function.__code__ is not code for function, code in before.items()) == 1
-        finally:
-            for function, code in before.items():
-                function.__code__ = code
+def test_command_reports_the_test_that_catches_a_bug(tmp_path):
+    bug = next(it for it in BUGS() if it.function == "_client_parts" and it.kind == "condition")
+    options = ["--in", bug.name, "--checks", "tests/zab/test_quorum.py", "--results", tmp_path, "--found-min", "100"]
+    command = [sys.executable, "-m", "tests.simulator.mutate", *options]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert f"caught   {bug.name} in _client_parts: tests/zab/test_quorum.py::test_" in ended.stdout
+    assert "Caught 1 of 1" in ended.stdout
 
 
-def _functions() -> list[FunctionType]:
-    """Return all functions and methods of the ``data_tree`` module."""
-    file = data_tree.__file__
-    return [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
-
-
-def test_seeds_reaching_mutant_are_ordered_by_file_coverage() -> None:
-    bug = BUGS()[0]
-    here, elsewhere = {bug.file: [bug.first]}, {bug.file: [bug.last + 1]}
-    more = {bug.file: [bug.first, bug.last + 1]}
-    places = Places({0: Ran(30, here), 1: Ran(20, here), 2: Ran(10, elsewhere), 3: Ran(40, more)})
-    assert places.seeds_of(bug) == [3, 1, 0]
+def test_score_is_too_low_only_if_chance_cannot_explain_it():
+    assert not is_too_low(7, 10, 0.9)
+    assert is_too_low(42, 60, 0.9)
 
 
 def test_independent_statements_are_not_swapped() -> None:

@@ -1,5 +1,8 @@
-"""Mutation testing of the simulator: ``python -m tests.simulator.mutate --help``.
+"""Mutation testing of the tests and the simulator: ``python -m tests.simulator.mutate --help``.
 
-The bugs are generated, so no checker can be tailored to them. ``places`` generates them, ``planting`` patches one into
-the loaded modules, ``trial`` runs seeds with it, and ``score`` sums up the results.
+The bugs are generated, so no test can be tailored to them. A *check* is one test or one simulator seed.
+
+``places`` generates the bugs, and ``planting`` patches a bug or probes into the loaded modules. ``checks`` collects the
+checks once, and ``trial`` runs them in forked processes. ``hunting`` chooses the checks for a bug and saves the
+results, and ``score`` sums them up.
 """

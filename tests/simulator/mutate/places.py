@@ -1,6 +1,7 @@
 """Find the mutations that can be made in a module."""
 
 import ast
+import difflib
 import re
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -8,6 +9,8 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+
+ROOT: Final = Path(__file__).parents[3]
 
 FOLDERS: Final = ("zab", "peer", "pipeline", "storage", "tree")
 
@@ -63,7 +66,7 @@ _SENDS: Final = re.compile(r"(send|put|announce|broadcast|answer|reply|notify)\w
 class Bug(msgspec.Struct, frozen=True):
     """A mutation that replaces ``before`` with ``after`` at byte ``at`` of ``file`` (relative to the repository).
 
-    It is reached when a line from ``first`` to ``last`` runs. ``around`` are the lines of its function.
+    The mutated expression or statement spans the lines ``first`` to ``last`` of ``function``.
     """
 
     file: str
@@ -73,7 +76,7 @@ class Bug(msgspec.Struct, frozen=True):
     at: int
     before: str
     after: str
-    around: tuple[int, int]
+    function: str
 
     @property
     def name(self) -> str:
@@ -85,17 +88,29 @@ class Bug(msgspec.Struct, frozen=True):
         assert source[self.at : self.at + len(before)] == before, f"{self.name} is for another version of the file"
         return source[: self.at] + self.after.encode() + source[self.at + len(before) :]
 
+    def diff(self, source: bytes) -> list[str]:
+        """Return the removed and added lines, without their indentation."""
+        old, new = (text.decode().splitlines() for text in (source, self.planted(source)))
+        lines = list(difflib.unified_diff(old, new, n=1, lineterm=""))[3:]
+        return [f"{line[0]} {line[1:].strip()}".rstrip() for line in lines]
 
-def all_bugs(root: Path) -> list[Bug]:
-    """Return every potentially relevant mutation in ``FOLDERS``."""
-    files = sorted(file for folder in FOLDERS for file in (root / "trioquorum" / folder).rglob("*.py"))
-    names = {str(file.relative_to(root)): file for file in files}
-    return [bug for name, file in names.items() if name not in _FOR_PEOPLE for bug in bugs_of(name, file.read_bytes())]
+
+def read_sources() -> dict[str, bytes]:
+    """Return the content of every file that is mutated, by its path in the repository."""
+    files = sorted(file for folder in FOLDERS for file in (ROOT / "trioquorum" / folder).rglob("*.py"))
+    names = {str(file.relative_to(ROOT)): file for file in files}
+    return {name: file.read_bytes() for name, file in names.items() if name not in _FOR_PEOPLE}
 
 
 def bugs_of(file: str, source: bytes) -> list[Bug]:
     """Return the mutations of one file, in source order."""
-    return sorted(_Finder(file, source).bugs(), key=lambda bug: (bug.at, bug.kind))
+    return sorted(nodes_of(file, source, ast.parse(source)), key=lambda bug: (bug.at, bug.kind))
+
+
+def nodes_of(file: str, source: bytes, module: ast.Module) -> dict[Bug, ast.AST]:
+    """Return each mutation of a file with the node of ``module`` that it changes (for an exchange, the first)."""
+    finder = _Finder(file, source)
+    return {bug: finder.nodes[bug] for bug in finder.bugs(module.body)}
 
 
 def _inside(node: ast.AST) -> list[ast.AST]:
@@ -119,22 +134,21 @@ class _Finder:
     def __init__(self, file: str, source: bytes) -> None:
         self._file = file
         self._source = source
-        self._env = (0, 0)
+        self._function_name = ""
+        self.nodes: dict[Bug, ast.AST] = {}
         self._starts = [0]
         for line in source.splitlines(keepends=True):
             self._starts.append(self._starts[-1] + len(line))
 
-    def bugs(self) -> Iterator[Bug]:
-        waiting: list[ast.stmt] = ast.parse(self._source).body
-        while waiting:
-            node = waiting.pop()
+    def bugs(self, body: Sequence[ast.stmt], prefix: str = "") -> Iterator[Bug]:
+        for node in body:
             if isinstance(node, ast.ClassDef):
-                waiting += node.body
+                yield from self.bugs(node.body, f"{prefix}{node.name}.")
             elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name != "__repr__":
+                self._function_name = prefix + node.name
                 yield from self._function(node)
 
     def _function(self, function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[Bug]:
-        self._env = function.lineno, function.end_lineno or function.lineno
         for_people: set[ast.AST] = set()
         for node in ast.walk(function):
             if isinstance(node, ast.If) and self._makes_equal(node):
@@ -259,7 +273,9 @@ class _Finder:
         return self._bug(node, kind, self._span(node)[0], self._text(node), after)
 
     def _bug(self, node: ast.expr | ast.stmt, kind: str, at: int, before: str, after: str) -> Bug:
-        return Bug(self._file, kind, node.lineno, node.end_lineno or node.lineno, at, before, after, self._env)
+        bug = Bug(self._file, kind, node.lineno, node.end_lineno or node.lineno, at, before, after, self._function_name)
+        self.nodes[bug] = node
+        return bug
 
     def _text(self, node: ast.expr | ast.stmt) -> str:
         begin, end = self._span(node)

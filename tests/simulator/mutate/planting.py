@@ -1,29 +1,106 @@
-"""Plant a bug in the loaded modules by recompiling one file in memory, without writing or importing anything."""
+"""Plant a bug, or probes for all bugs, in the loaded modules by replacing the code of their functions.
 
+The files do not change. A test that only reads source text therefore cannot catch a bug, and neither can a test whose
+servers run in other interpreters. Code that ran at import is not affected.
+"""
+
+import ast
+import builtins
 import gc
-from collections.abc import Iterator
+import operator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 from importlib import import_module
-from pathlib import Path
 from types import CodeType, FunctionType
+from typing import Final
 
-from tests.simulator.mutate.places import Bug
+from tests.simulator.mutate.places import ROOT, Bug, bugs_of, nodes_of
 
-
-def plant(bug: Bug, source: bytes) -> None:
-    """Patch ``bug`` into this process; ``source`` is its file's content. Code that ran at import is not affected."""
-    parts = [part for part in Path(bug.file).with_suffix("").parts if part != "__init__"]
-    file = import_module(".".join(parts)).__file__
-    assert file is not None
-    planted = {_name(code): code for code in _codes(compile(bug.planted(source), file, "exec"))}
-    functions = [it for it in gc.get_objects() if type(it) is FunctionType and it.__code__.co_filename == file]
-    concerned = [it for it in functions if _has(it.__code__, bug)]
-    assert concerned, f"{bug.name} is in no function that could be replaced"
-    for function in concerned:
-        function.__code__ = planted[_name(function.__code__)]
+_OPERATORS: Final = {"Lt": operator.lt, "LtE": operator.le, "Gt": operator.gt, "GtE": operator.ge}
 
 
-def _name(code: CodeType) -> tuple[str, int]:
-    """Return a key for a code object that is stable, because a mutation moves no code before it."""
+class Planter:
+    """The ``bugs`` of some source files, and the loaded functions that they apply to."""
+
+    def __init__(self, sources: Mapping[str, bytes]) -> None:
+        self.sources = sources
+        self.bugs = [bug for file, source in sources.items() for bug in bugs_of(file, source)]
+        self.numbers = {bug: number for number, bug in enumerate(self.bugs)}
+        for file in sources:
+            import_module(file.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
+        self._functions = defaultdict(list)
+        for function in gc.get_objects():
+            # Two lambdas on one line cannot be told apart. They are replaced with the function that creates them.
+            if type(function) is FunctionType and function.__code__.co_name != "<lambda>":
+                self._functions[function.__code__.co_filename].append(function)
+
+    def plant(self, bug: Bug) -> None:
+        """Patch ``bug`` into this process."""
+        self._replace(compile(bug.planted(self.sources[bug.file]), str(ROOT / bug.file), "exec"))
+
+    def plant_probes(self, modules: Iterable[CodeType]) -> set[int]:
+        """Patch in the ``probed_modules``, and return the set that collects the numbers of the triggered bugs.
+
+        A bug is triggered when its statement or condition runs; an off-by-one comparison only if both sides are equal.
+        A check that does not trigger a bug runs identically with and without it.
+        """
+        triggered: set[int] = set()
+
+        def compare(number, name, left, right):
+            if left == right:
+                triggered.add(number)
+            return _OPERATORS[name](left, right)
+
+        vars(builtins).update(_probe=triggered.add, _probe_comparison=compare)
+        for module in modules:
+            self._replace(module)
+        return triggered
+
+    @cached_property
+    def probed_modules(self) -> list[CodeType]:
+        """The code of all modules with a probe for each bug."""
+        modules = []
+        for file, source in self.sources.items():
+            module = ast.parse(source)
+            probes = defaultdict(list)
+            for bug, node in nodes_of(file, source, module).items():
+                probes[node].append((bug.kind, self.numbers[bug]))
+            probed = ast.fix_missing_locations(_ProbeInserter(probes).visit(module))
+            modules.append(compile(probed, str(ROOT / file), "exec"))
+        return modules
+
+    def _replace(self, module: CodeType) -> None:
+        codes = {_key(code): code for code in _codes(module)}
+        for function in self._functions[module.co_filename]:
+            function.__code__ = codes[_key(function.__code__)]
+
+
+class _ProbeInserter(ast.NodeTransformer):
+    def __init__(self, probes: Mapping[ast.AST, list[tuple[str, int]]]) -> None:
+        self._probes = probes
+
+    def visit(self, node):
+        probes = self._probes.get(node, [])
+        node = self.generic_visit(node)
+        if isinstance(node, ast.stmt):
+            return [*(ast.copy_location(ast.Expr(_call("_probe", number)), node) for _, number in probes), node]
+        for kind, number in sorted(probes):  # A comparison is replaced before the condition that it forms.
+            if kind == "comparison":
+                probed = _call("_probe_comparison", number, type(node.ops[0]).__name__)
+                probed.args += [node.left, node.comparators[0]]
+            else:
+                probed = ast.BoolOp(ast.Or(), [_call("_probe", number), node])
+            node = ast.copy_location(probed, node)
+        return node
+
+
+def _call(function: str, *constants: int | str) -> ast.Call:
+    return ast.Call(ast.Name(function, ast.Load()), [ast.Constant(constant) for constant in constants], [])
+
+
+def _key(code: CodeType) -> tuple[str, int]:
+    """Return a key for a function's code that is stable, because a mutation does not change the number of lines."""
     return code.co_qualname, code.co_firstlineno
 
 
@@ -33,9 +110,3 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
             yield from _codes(inner)
-
-
-def _has(code: CodeType, bug: Bug) -> bool:
-    """Whether one of the bug's lines is in this code."""
-    lines = {line for inner in _codes(code) for _, _, line in inner.co_lines()}
-    return not lines.isdisjoint(range(bug.first, bug.last + 1))

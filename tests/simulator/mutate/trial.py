@@ -1,112 +1,122 @@
-"""Run simulator seeds in forked processes with all modules loaded, to find a bug or to measure line coverage."""
+"""Run checks in a forked process, with timeouts that machine load cannot trigger."""
 
+import gc
+import os
 import resource
 import signal
-import sys
-from collections.abc import Callable, Sequence
-from multiprocessing import get_context
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from itertools import zip_longest
+from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final
 
-import coverage
 import msgspec
 
-from tests.simulator.mutate.places import FOLDERS, Bug
-from tests.simulator.mutate.planting import plant
-from trioquorum.simulator.campaign import Choice
-from trioquorum.simulator.simulation import simulate
+from tests.simulator.mutate.checks import Check
 
-T = TypeVar("T")
+MEMORY_BYTES: Final = 6 << 30
 
-ROOT: Final = Path(__file__).parents[3]
-
-DRAWN: Final = Choice(safety_s=6.0)
-"""Short runs: most bugs need one election and some writes, and time is better spent on another seed."""
-
-SEED_CPU_S: Final = 30
-"""A seed takes a few seconds; one that reaches this limit is in an endless loop."""
-
-MEMORY_BYTES: Final = 3 << 30
+MESSAGE_CHARS: Final = 200
 
 
-class Found(msgspec.Struct):
-    """The first failing ``seed``, or None if all of the ``seeds`` tried have passed."""
+class Outcome(msgspec.Struct, frozen=True):
+    """The result of one check. ``triggered`` is a hexadecimal bit mask of the bugs whose probes it has reached."""
 
-    seeds: int
-    seed: int | None = None
-    what: str = ""
-
-
-class Ran(msgspec.Struct):
-    """The coverage of one seed on the unmodified code: the number of task ``steps``, and the lines by file."""
-
-    steps: int
-    lines: dict[str, list[int]]
+    failure: str
+    cpu_s: float = 0
+    wall_s: float = 0
+    triggered: str = "0"
 
 
-Reached = dict[int, Ran]
+class Trial(msgspec.Struct, frozen=True):
+    """A check with its timeouts. It fails after ``cpu_s`` of CPU time, or if it is asleep after ``wall_s``."""
+
+    check: Check
+    cpu_s: float
+    wall_s: float
 
 
-def hunt(bug: Bug, seeds: Sequence[int]) -> Found:
-    """Run ``seeds`` with ``bug`` planted, and return the first failure."""
-    if not seeds:
-        return Found(0)
-    found = _apart(_hunt, bug, (ROOT / bug.file).read_bytes(), seeds)
-    return Found(0, -1, f"the run does not end in order: {found}") if isinstance(found, int) else found
+def run_forked(trials: Sequence[Trial], prepare: Callable[[], set[int] | None]) -> Generator[tuple[Check, Outcome]]:
+    """Fork, call ``prepare``, and yield the outcome of each trial, up to and including the first failure.
 
-
-def reach(seeds: Sequence[int]) -> Reached:
-    """Return the lines that each seed runs, omitting seeds that fail even without a bug."""
-    reached: Reached = {}
-    for seed in seeds:
-        ran = _apart(_reach, seed)
-        if isinstance(ran, Ran):
-            reached[seed] = ran
-        else:
-            print(f"the sound code fails with seed {seed}: {ran}", file=sys.stderr)
-    return reached
-
-
-def _apart(work: Callable[..., T], *arguments: object) -> T | int:
-    """Run ``work`` in a forked process; return its result, or the exit code (negative for a signal) if it died."""
-    context = get_context("fork")
-    mine, its = context.Pipe(duplex=False)
-    process = context.Process(target=_tell, args=(its, work, arguments))
-    process.start()
-    its.close()
+    ``prepare`` plants a bug, or plants probes and returns the set that they fill.
+    """
+    if not trials:
+        return
+    results, sender = Pipe(duplex=False)
+    child = os.fork()
+    if not child:
+        try:
+            _run(trials, prepare, sender)
+        finally:
+            os._exit(1)
+    sender.close()
     try:
-        told: T = mine.recv()
+        error = results.recv()
+        if error:
+            raise RuntimeError(f"cannot prepare the trial: {error}")
+        for trial in trials:
+            outcome = _receive(results, child, trial)
+            yield trial.check, outcome
+            if outcome.failure:
+                break
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(child, signal.SIGKILL)  # The group includes any server that a test has started.
+        os.waitpid(child, 0)
+        results.close()
+
+
+def _receive(results: Connection, child: int, trial: Trial) -> Outcome:
+    while not results.poll(trial.wall_s):
+        if _is_asleep(child):
+            return Outcome(f"still blocked after {trial.wall_s:.0f} s")
+    try:
+        return results.recv()
     except EOFError:
-        process.join()
-        return process.exitcode or 0
-    process.join()
-    return told
+        ended = os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        if ended is not None and ended.si_status == signal.SIGPROF:
+            return Outcome(f"still running after {trial.cpu_s:.0f} s of CPU time")
+        return Outcome("the process died")
 
 
-def _tell(pipe: Connection, work: Callable[..., Any], arguments: Sequence[object]) -> None:
-    pipe.send(work(*arguments))
+def _is_asleep(process: int) -> bool:
+    """Return whether no thread of ``process`` is running, waiting for a CPU, or waiting for a disk."""
+    for stat in Path(f"/proc/{process}/task").glob("*/stat"):
+        with suppress(OSError):  # The thread has ended.
+            if stat.read_text().rpartition(") ")[2][0] in "RD":
+                return False
+    return True
 
 
-def _hunt(bug: Bug, source: bytes, seeds: Sequence[int]) -> Found:
+def _run(trials: Sequence[Trial], prepare: Callable[[], set[int] | None], sender: Connection) -> None:
+    os.setpgid(0, 0)
+    gc.freeze()  # Otherwise the first full collection copies the parent's whole heap.
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
-    plant(bug, source)
-    for number, seed in enumerate(seeds, 1):
-        signal.setitimer(signal.ITIMER_PROF, SEED_CPU_S)  # Its signal ends the process.
-        report = simulate(DRAWN.plan(seed))
-        if report.failure is not None:
-            return Found(number, seed, f"{report.failure.phase}: {report.failure.what}"[:400])
-    return Found(len(seeds))
+    for stream in (1, 2):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
+    try:
+        triggered = prepare()
+    except Exception as error:  # noqa: BLE001  (the parent raises it)
+        sender.send(repr(error))
+        return
+    sender.send("")
+    for trial, following in zip_longest(trials, trials[1:]):
+        signal.setitimer(signal.ITIMER_PROF, trial.cpu_s)  # Its signal ends the process.
+        cpu_began, wall_began = _cpu_time(), time.perf_counter()
+        failure = trial.check.run(following and following.check).strip().partition("\n")[0][:MESSAGE_CHARS]
+        mask = sum(1 << number for number in list(triggered or ()))
+        sender.send(Outcome(failure, _cpu_time() - cpu_began, time.perf_counter() - wall_began, f"{mask:x}"))
+        if failure:
+            return
+        if triggered:
+            triggered.clear()
 
 
-def _reach(seed: int) -> Ran | str:
-    include = [str(ROOT / "trioquorum" / folder / "*") for folder in FOLDERS]
-    measured = coverage.Coverage(data_file=None, include=include, config_file=False)
-    measured.start()
-    report = simulate(DRAWN.plan(seed))
-    measured.stop()
-    if report.failure is not None:
-        return str(report.failure)
-    data = measured.get_data()
-    files = data.measured_files()
-    return Ran(report.steps, {str(Path(file).relative_to(ROOT)): sorted(data.lines(file) or ()) for file in files})
+def _cpu_time() -> float:
+    """Return the CPU time of this process and of its finished children."""
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
