@@ -622,6 +622,19 @@ async def test_replace_with_corrupt_snapshot_changes_nothing() -> None:
     assert {name: bytes(data) for name, data in disk.files.items()} == files
 
 
+@pytest.mark.parametrize("large", [False, True], ids=["small tree", "large tree"])
+@pytest.mark.parametrize("refused", ["SNAP", "TRUNC"])
+async def test_refused_sync_keeps_the_epoch_start_as_last_zxid(refused, large, monkeypatch) -> None:
+    """The start of an epoch is in no file, so it must be carried over when a large tree is freed and loaded again."""
+    if large:
+        monkeypatch.setattr("trioquorum.storage.database.LARGE_TREE_BYTES", 0)
+    db = await load(MemoryDisk(directory({E1 + 2: tree_of(E1 + 1, E1 + 2)}, [E1 + 3])))
+    db.begin_epoch(E2)
+    with pytest.raises((PeerProtocolError, RoleEnded)):
+        await (db.replace(Stream([bytes(100)]), E3) if refused == "SNAP" else db.truncate(E1 + 1))
+    assert content(db.tree) == content(tree_of(E1 + 1, E1 + 2, E1 + 3, last=E2))
+
+
 # Crashes
 
 
