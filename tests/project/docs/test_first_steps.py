@@ -6,72 +6,20 @@ import select
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
 from tests.kit.processes import free_ports
-from tests.project.docs.pages import ROOT, all_blocks, blocks, file_name, normalize, steps
+from tests.project.docs.pages import ROOT, all_blocks, blocks, steps
+from tests.project.docs.user import User, assert_shown, expect
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.timeout(300)]
 
 README = "README.md"
 TUTORIAL = "ops/docs/tutorial.md"
 TUTORIAL_HOSTS = "127.0.0.1:2181,127.0.0.1:2182,127.0.0.1:2183"
-ZXID = r"0x[0-9a-f]+"
-
-
-class User:
-    """A user's terminals: one working directory, and one environment for all commands."""
-
-    def __init__(self, directory, *first_on_path):
-        self.directory = directory
-        self.zxids = {}
-        """Maps the zxids in the page's transcripts to those that the commands really printed."""
-        path = [each for each in os.environ["PATH"].split(os.pathsep) if Path(each) != Path(sys.executable).parent]
-        self.env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "PYTHONPATH")}
-        self.env |= {"PATH": os.pathsep.join([*map(str, first_on_path), *path]), "TRIOQUORUM_COMPILE": ""}
-
-    def run(self, script):
-        done = subprocess.run(
-            ["bash", "-e", "-c", script],
-            cwd=self.directory,
-            env=self.env,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 0, done.stdout
-        return done.stdout
-
-    @contextmanager
-    def start(self, command):
-        """Run a command in another terminal, and stop it with Ctrl-C."""
-        words = ["bash", "-c", f"exec {command}"]
-        with subprocess.Popen(words, cwd=self.directory, env=self.env, stdout=subprocess.PIPE, text=True) as process:
-            try:
-                yield process
-            finally:
-                process.send_signal(signal.SIGINT)
-                process.communicate(timeout=60)
-
-    def save(self, program):
-        (self.directory / file_name(program)).write_text(program, "utf-8")
-        return file_name(program)
-
-    def replay(self, transcript):
-        """Run each command and compare its output, in which ``...`` stands for any text."""
-        for line, shown in steps(transcript):
-            if exported := re.fullmatch(r"export (\w+)=(\S+)", line):
-                self.env[exported[1]] = exported[2]
-                continue
-            output = normalize(self.run(re.sub(ZXID, lambda zxid: self.zxids[zxid[0]], line)))
-            parts = [re.sub(ZXID, f"({ZXID})", re.escape(part.strip())) for part in normalize(shown).split("...")]
-            found = re.fullmatch(".*".join(parts), output, re.DOTALL)
-            assert found, f"$ {line}\n{output}"
-            self.zxids |= zip(re.findall(ZXID, normalize(shown)), found.groups(), strict=True)
 
 
 @pytest.fixture(scope="module")
@@ -87,8 +35,9 @@ def installed(tmp_path_factory):
 
 def test_readme(installed, tmp_path):
     user = User(tmp_path, installed)
-    start, tests, run_tests, service = (text for _, text in all_blocks(README))
-    install, ensemble = start.splitlines()
+    start, own_tests, tests, run_tests, service = (text for _, text in all_blocks(README))
+    assert own_tests == "ops/test\n"
+    install, ensemble = (line.partition("  #")[0] for line in start.splitlines())
     assert install in blocks(TUTORIAL, "sh")[0].splitlines()
 
     with user.start(f"{ensemble} --base-port 0") as process:
@@ -120,36 +69,63 @@ def kill_peer(ensemble, peer):
     raise LookupError(f"peer {peer} is not running")
 
 
+def start_ensemble(user, stack, transcript):
+    """Start the tutorial's ensemble on free ports, and compare its output; return its process and connect string."""
+    ((command, shown),) = steps(transcript)
+    ensemble = stack.enter_context(user.start(f"{command} --base-port 0 2>&1"))
+    output = ""
+    for line in ensemble.stdout:
+        output += line
+        if "Ctrl-C" in line:
+            break
+    hosts = re.search(r"Clients connect to (\S+)", output)[1]
+    assert_shown(output.replace(hosts, TUTORIAL_HOSTS), shown)
+    assert "http://" in output
+    return ensemble, hosts
+
+
 def test_tutorial(installed, tmp_path):
     user = User(tmp_path, installed)
-    _, start, store, sell, sell_twice, worker, run_worker, status, mistake, undo, test, run_test = (
-        text for _, text in all_blocks(TUTORIAL)
-    )
+    page = (text for _, text in all_blocks(TUTORIAL)[1:])
     with ExitStack() as stack:
-        ensemble = stack.enter_context(user.start(f"{start.strip()} --base-port 0"))
-        hosts = next(line for line in ensemble.stdout if "Clients connect to" in line).split()[-1]
-        user.replay(store)
+        ensemble, hosts = start_ensemble(user, stack, next(page))
+        user.replay(next(page))
 
-        assert user.save(sell.replace(TUTORIAL_HOSTS, hosts)) == "sell.py"
-        user.replay(sell_twice)
+        assert user.save(next(page).replace(TUTORIAL_HOSTS, hosts)) == "watch.py"
+        ((watch, before),) = steps(next(page))
+        with user.start(watch) as watcher:
+            expect(watcher, before)
+            user.replay(next(page))
+            expect(watcher, next(page))
+            assert watcher.wait(60) == 0
 
-        assert user.save(worker.replace(TUTORIAL_HOSTS, hosts)) == "worker.py"
-        with user.start(run_worker) as first:
+        assert user.save(next(page).replace(TUTORIAL_HOSTS, hosts)) == "sell.py"
+        user.replay(next(page))
+
+        assert user.save(next(page).replace(TUTORIAL_HOSTS, hosts)) == "worker.py"
+        ((worker, leading),) = steps(next(page))
+        with user.start(worker) as first:
             first_token = next_token(first)
-            second = stack.enter_context(user.start(run_worker))
+            expect(first, leading)
+            second = stack.enter_context(user.start(worker))
             assert second.stdout.readline() == "standing by\n"
         assert first.returncode == 0
         token = next_token(second)
         assert token > first_token
 
-        (leader,) = re.findall(r"^(\d) .* leader ", user.run(status), re.MULTILINE)
+        ((status, shown),) = steps(next(page))
+        output = user.run(status)
+        shown_addresses = dict(zip(hosts.split(","), TUTORIAL_HOSTS.split(","), strict=True))
+        assert_shown(re.sub(r"127\.0\.0\.1:\d+", lambda address: shown_addresses[address[0]], output), shown)
+        (leader,) = re.findall(r"^(\d) .* leader ", output, re.MULTILINE)
         kill_peer(ensemble, leader)
         assert next_token(second) == token
 
-        user.replay(mistake)
-        user.replay(undo)
+        user.replay(next(page))  # the mistake
+        user.replay(next(page))  # undo
     assert second.returncode == 0
     assert (tmp_path / "data/peers.toml").exists()
 
+    test, run_test = page
     assert user.save(test) == "test_lock.py"
     user.replay(run_test)

@@ -1,4 +1,4 @@
-"""The programs of "In your service" run as shown, under the real frameworks."""
+"""The manual's programs for frameworks and for an embedded cluster run as shown, under the real frameworks."""
 
 import json
 import os
@@ -15,23 +15,25 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 from tests.kit.processes import free_ports, wait_until
-from tests.project.docs.pages import read
+from tests.project.docs.pages import blocks, read, steps
+from tests.project.docs.user import assert_shown
 from trioquorum.client.blocking import Client, Election, Lock
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
-PAGE = read("ops/docs/in-your-service.md")
+CLUSTER = "ops/docs/cluster.md"
+PAGES = read("ops/docs/in-your-service.md") + read(CLUSTER)
 WORKERS = 2
 WITHIN_S = 90
 
 
 @pytest.fixture
 def start(tmp_path, zookeeper):
-    """Start a Python command in a directory with the page's files; it is killed with its children afterwards."""
+    """Start a Python command in a directory with the pages' files; it is killed with its children afterwards."""
 
     def start(*arguments, folder=tmp_path, stdout=None, **variables):
         folder.mkdir(exist_ok=True)
-        for text, name in re.findall(r"^```python\n(# (\S+)\n.*?)^```", PAGE, re.DOTALL | re.MULTILINE):
+        for text, name in re.findall(r"^```python\n(# (\S+)\n.*?)^```", PAGES, re.DOTALL | re.MULTILINE):
             (folder / name).write_text(text)
         env = os.environ | {"ZOOKEEPER_HOSTS": zookeeper.hosts, "HOME": str(tmp_path), **variables}
         command = [sys.executable, *map(str, arguments)]
@@ -139,9 +141,10 @@ def test_embedded_cluster(start, tmp_path):
             start("service.py", folder=tmp_path / str(number), stdout=file, ME=me, **variables)
             for number, me in enumerate(members)
         ]
-    wait_until("one leads", lambda: "leading with token" in output.read_text(), WITHIN_S)
+    wait_until("one leads", lambda: "\n" in output.read_text(), WITHIN_S)
+    assert_shown(output.read_text().splitlines()[0], steps(blocks(CLUSTER, "console")[0])[-1][1])
     assert [each.poll() for each in instances] == [None] * 3
-    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/docs/embedding.md"), re.DOTALL)[1])
+    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/docs/cluster-deployment.md"), re.DOTALL)[1])
 
     def is_ready():
         return start("-c", probe, folder=tmp_path / "0").wait(WITHIN_S) == 0

@@ -59,7 +59,7 @@ def build_app_image(scratch):
     """Build the image ``app``, whose first process is the manual's ``service.py``."""
     context = scratch / "app-image"
     context.mkdir()
-    (context / "service.py").write_text(read_manual_file("in-your-service.md", "service.py"))
+    (context / "service.py").write_text(read_manual_file("cluster.md", "service.py"))
     steps = 'WORKDIR /app\nCOPY service.py .\nCMD ["python", "service.py"]\n'
     _build_on_base(APP, context, INSTALLATION + steps)
 

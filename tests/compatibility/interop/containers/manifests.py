@@ -27,7 +27,7 @@ class Manifest(NamedTuple):
 def read_manifests():
     return (
         Manifest("zookeeper", (ROOT / "ops/container/kubernetes.yaml").read_text(), 2181, None),
-        Manifest("app", images.read_manual_file("embedding.md", "app.yaml"), 2888, images.APP_SECRET),
+        Manifest("app", images.read_manual_file("cluster-deployment.md", "app.yaml"), 2888, images.APP_SECRET),
     )
 
 

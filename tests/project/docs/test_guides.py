@@ -1,0 +1,227 @@
+"""The task pages and the client's guides: each program prints what its page shows, and fails as the page says."""
+
+import re
+import select
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import trioquorum.client
+from tests.kit.processes import wait_until
+from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read, steps
+from tests.project.docs.user import User, expect, read_lines
+from trioquorum.client import RequestFailed, TimedOut
+from trioquorum.client.blocking import Client, Election, Lock, Members, Partition, Queue
+
+pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
+
+SHOWN_HOSTS = "127.0.0.1:2181"
+
+
+class Reader(User):
+    """A user who has a running server, and has saved the programs of one page."""
+
+    def __init__(self, directory, hosts, stack):
+        super().__init__(directory, Path(sys.executable).parent)
+        self.env |= {"TRIOQUORUM_ENSEMBLE": hosts, "PYTHONPATH": f"{ROOT}:{ROOT / 'transports'}"}
+        self._hosts, self._stack = hosts, stack
+
+    def open(self, page, *names):
+        """Save the page's programs, which must have these names; return its commands, each with its shown output."""
+        saved = [self.save(program.replace(SHOWN_HOSTS, self._hosts)) for program in blocks(page, "python")]
+        assert saved == list(names)
+        return steps("".join(blocks(page, "console")))
+
+    def edit(self, name, old, new):
+        program = (self.directory / name).read_text()
+        assert old in program
+        self.save(program.replace(old, new))
+
+    def finish(self, command, shown):
+        """Run a command to its end, and compare its output."""
+        self.replay(f"$ {command}\n{shown}")
+
+    def launch(self, command, shown=""):
+        """Start a command that runs until the end of the test, and compare its first lines of output."""
+        process = self._stack.enter_context(self.start(command))
+        expect(process, shown)
+        return process
+
+
+@pytest.fixture
+def reader(tmp_path, zookeeper):
+    with ExitStack() as stack:
+        yield Reader(tmp_path, zookeeper.hosts, stack)
+
+
+@pytest.fixture
+def client(zookeeper):
+    with Client(zookeeper.hosts) as client:
+        yield client
+
+
+def expire_owner(zookeeper, client, directory):
+    """Expire the session that owns the oldest child of ``directory``, as a crash or a long partition would."""
+    children = [client.exists(f"{directory}/{name}") for name in client.get_children(directory)]
+    zookeeper.expire(min(children, key=lambda stat: stat.czxid).ephemeral_owner)
+
+
+def wait_for_candidates(client, path, count):
+    wait_until(f"{count} candidates", lambda: len(Election(client, path).candidates()) == count)
+
+
+def fail(_):
+    raise ZeroDivisionError
+
+
+def test_every_page_of_this_file_has_a_test():
+    source = Path(__file__).read_text()
+    pages = {page for page in PAGES if own_test(page) == "tests/project/docs/test_guides.py"}
+    assert pages == set(re.findall(r'"(ops/docs/[\w/-]+\.md)"', source))
+    assert all(blocks(page, "console") for page in pages)
+
+
+@pytest.mark.parametrize(
+    ("page", "programs"),
+    [
+        ("ops/docs/client.md", ["basics.py", "sale.py"]),
+        ("ops/docs/async.md", ["async_lock.py"]),
+        ("ops/docs/errors.md", ["retry.py"]),
+        ("ops/docs/recipes.md", ["export.py"]),
+    ],
+)
+def test_programs_print_what_is_shown(reader, page, programs):
+    commands = reader.open(page, *programs)
+    assert {command for command, _ in commands} == {f"python {name}" for name in programs}
+    for command in commands:
+        reader.finish(*command)
+
+
+def test_exception_table_names_real_classes():
+    cells = re.findall(r"^\| (`.*?) \|", read("ops/docs/errors.md"), re.MULTILINE)
+    names = re.findall(r"`(\w+)`", " ".join(cells))
+    assert [name for name in names if not issubclass(getattr(trioquorum.client, name), RequestFailed)] == names[:2]
+
+
+def test_lock(reader, zookeeper, client):
+    (two_copies,) = reader.open("ops/docs/tasks/lock.md", "report.py")
+    reader.finish(*two_copies)
+
+    reader.edit("report.py", "time.sleep(1)", "handle.sleep(100)")
+    holder = reader.launch("python report.py", "writing page 1")
+    reader.edit("report.py", "timeout=30", "timeout=0")
+    reader.finish("python report.py", "the lock was not free for 30 seconds\n")
+    expire_owner(zookeeper, client, "/locks/report")
+    expect(holder, "the lock was lost")
+    assert holder.wait(60) == 0
+
+    with (lock := Lock(client, "/locks/report")), pytest.raises(RuntimeError):
+        lock.acquire()
+
+
+def test_leader_election(reader, zookeeper, client):
+    (start_one, one_leads), (start_two, two_leads) = reader.open("ops/docs/tasks/leader-election.md", "leader.py")
+    with reader.start(start_one) as one:
+        terms = [expect(one, one_leads)]
+        two = reader.launch(start_two)
+        wait_for_candidates(client, "/leader", 2)
+        assert Election(client, "/leader").leader().name == "one"
+    assert one.returncode == 0
+    terms.append(expect(two, two_leads))
+
+    expire_owner(zookeeper, client, "/leader")
+    terms.append(expect(two, two_leads))
+    first, second, third = (int(line.split()[-1]) for line in terms)
+    assert first < second < third
+
+    with pytest.raises(ZeroDivisionError):
+        Election(client, "/other").run(fail)
+    assert Election(client, "/other").leader() is None
+
+
+def test_celery_beat(reader, client):
+    pytest.importorskip("celery")
+    (command, shown), *_ = reader.open("ops/docs/tasks/scheduler.md", "beat.py", "nightly.py")
+    report_sent_tasks = "celery.signals.after_task_publish.connect(lambda sender, **_: print(sender), weak=False)"
+    reader.edit("beat.py", '"schedule": 60}}', f'"schedule": 0.2}}}}\n{report_sent_tasks}')
+    with reader.start(command) as active:
+        expect(active, f"{shown}tasks.report\ntasks.report")
+        standby = reader.launch(command)
+        wait_for_candidates(client, "/beat", 2)
+        assert select.select([standby.stdout], [], [], 0)[0] == []
+    assert active.returncode == 0
+    expect(standby, f"{shown}tasks.report")
+
+
+def test_cron_job(reader):
+    _, first, second = reader.open("ops/docs/tasks/scheduler.md", "beat.py", "nightly.py")
+    reader.finish(*first)
+    reader.finish(*second)
+
+
+def test_reload_configuration(reader, zookeeper, client):
+    page = "ops/docs/tasks/reload-configuration.md"
+    create, start, change = reader.open(page, "settings.py")
+    reader.finish(*create)
+    program = reader.launch(*start)
+    reader.finish(*change)
+    expect(program, *blocks(page, "text"))
+
+    client.set("/settings", b"not JSON")
+    zookeeper.crash()
+    zookeeper.start()
+    client.retry(client.set, "/settings", b'{"limit": 30}')
+    expect(program, "limit is 30")
+    client.delete("/settings")
+    expect(program, "limit is None")
+
+
+def test_service_discovery(reader, zookeeper, client):
+    first, second, discover = reader.open("ops/docs/tasks/service-discovery.md", "register.py", "discover.py")
+    reader.launch(*first)
+    group = Members(client, "/services/api")
+    with reader.start(second[0]) as instance:
+        expect(instance, second[1])
+        reader.finish(*discover)
+    assert group.present() == [b"10.0.0.1:8000"]
+
+    expire_owner(zookeeper, client, "/services/api")
+    wait_until("the instance registers again", lambda: group.present() == [b"10.0.0.1:8000"])
+    zookeeper.stop()
+    with pytest.raises(TimedOut):
+        group.present(timeout=0.1)
+    zookeeper.start()
+
+
+def test_job_queue(reader, client):
+    produce, consume = reader.open("ops/docs/tasks/job-queue.md", "producer.py", "consumer.py")
+    reader.finish(*produce)
+    jobs = Queue(client, "/jobs")
+    with pytest.raises(ZeroDivisionError):
+        jobs.run(fail)
+    reader.launch(*consume)  # The failed job is delivered again.
+    wait_until("the jobs are consumed", lambda: jobs.size() == 0)
+
+
+def expect_in_any_order(process, shown):
+    assert sorted(read_lines(process, shown).splitlines()) == sorted(shown.splitlines())
+
+
+def test_share_work(reader, zookeeper, client):
+    page = "ops/docs/tasks/share-work.md"
+    (start_one, all_started), (start_two, half_started) = reader.open(page, "shards.py")
+    one = reader.launch(start_one)
+    expect_in_any_order(one, all_started)
+    with reader.start(start_two) as two:
+        expect_in_any_order(two, half_started)
+        expect_in_any_order(one, *blocks(page, "text"))
+    assert two.returncode == 0
+    expect_in_any_order(one, half_started)
+
+    expire_owner(zookeeper, client, "/shards/party")
+    expect_in_any_order(one, all_started.replace("started", "stopped") + all_started)
+
+    with pytest.raises(ZeroDivisionError):
+        Partition(client, "/other", ["a"]).run(fail)

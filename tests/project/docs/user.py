@@ -1,0 +1,90 @@
+"""Follows a page of the manual as its reader would: saves the programs, types the commands, and compares the output."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.project.docs.pages import file_name, normalize, steps
+
+ZXID = r"0x[0-9a-f]+"
+
+
+def assert_shown(output, shown):
+    """Compare real output with a page's, in which ``...`` stands for any text; return the match of its zxids.
+
+    Fencing tokens and the widths of columns may differ.
+    """
+    output, shown = (
+        re.sub(r"token \d+", "token N", re.sub(r"(?<=\S) +", " ", normalize(it))) for it in (output, shown)
+    )
+    parts = [re.sub(ZXID, f"({ZXID})", re.escape(part.strip())) for part in shown.split("...")]
+    found = re.fullmatch(".*".join(parts), output, re.DOTALL)
+    assert found, f"the page shows:\n{shown}\nthe output is:\n{output}"
+    return found
+
+
+def read_lines(process, shown):
+    """Return as many lines of a running program's output as ``shown`` has."""
+    return "".join(process.stdout.readline() for _ in shown.splitlines())
+
+
+def expect(process, shown):
+    """Compare the next lines of a running program's output with ``shown``, and return them."""
+    output = read_lines(process, shown)
+    assert_shown(output, shown)
+    return output
+
+
+class User:
+    """A user's terminals: one working directory, and one environment for all commands."""
+
+    def __init__(self, directory, *first_on_path):
+        self.directory = directory
+        self.zxids = {}
+        """Maps the zxids in the page's transcripts to those that the commands really printed."""
+        path = [each for each in os.environ["PATH"].split(os.pathsep) if Path(each) != Path(sys.executable).parent]
+        self.env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "PYTHONPATH")}
+        self.env |= {"PATH": os.pathsep.join([*map(str, first_on_path), *path]), "TRIOQUORUM_COMPILE": ""}
+        self.env["PYTHONUNBUFFERED"] = "1"  # Programs print to a pipe as promptly as to a terminal.
+
+    def run(self, script):
+        done = subprocess.run(
+            ["bash", "-e", "-c", script],
+            cwd=self.directory,
+            env=self.env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    @contextmanager
+    def start(self, command):
+        """Run a command in another terminal, and stop it with Ctrl-C."""
+        words = ["bash", "-c", f"exec {command}"]
+        with subprocess.Popen(words, cwd=self.directory, env=self.env, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                yield process
+            finally:
+                process.send_signal(signal.SIGINT)
+                process.communicate(timeout=60)
+
+    def save(self, program):
+        (self.directory / file_name(program)).write_text(program, "utf-8")
+        return file_name(program)
+
+    def replay(self, transcript):
+        """Run each command to its end, and compare its output."""
+        for line, shown in steps(transcript):
+            if exported := re.fullmatch(r"export (\w+)=(\S+)", line):
+                self.env[exported[1]] = exported[2]
+                continue
+            output = self.run(re.sub(ZXID, lambda zxid: self.zxids[zxid[0]], line))
+            found = assert_shown(output, shown)
+            self.zxids |= zip(re.findall(ZXID, normalize(shown)), found.groups(), strict=True)
