@@ -27,8 +27,7 @@ import anyio
 from kazoo.client import KazooClient
 
 from bench.results import Lines
-from tests.kit.processes import free_ports
-from tests.kit.zookeepers import Zookeeper
+from tests.kit.launcher import Zookeeper, free_ports
 from trioquorum.client import blocking, connect_tcp
 
 KINDS = {

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import trioquorum
 from bench.results import Lines
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client.recipes import Election
 
 KINDS = ("trioquorum", "pysyncobj", "pysyncobj-10ms")

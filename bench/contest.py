@@ -44,7 +44,7 @@ class Contest:
         """Run every workload in rounds, grouping those that share ensembles.
 
         Raises:
-            GeneratorFailed, RuntimeError, TimeoutError: a server misbehaved or timed out.
+            GeneratorFailed, AssertionError, RuntimeError, TimeoutError: a server misbehaved or timed out.
         """
         for setting, group in groupby(workloads.items(), lambda item: setting_of(item[1])):
             if setting is None:

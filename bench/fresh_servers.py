@@ -18,8 +18,7 @@ from pathlib import Path
 
 from kazoo.client import KazooClient
 
-from tests.kit.processes import free_ports
-from tests.kit.zookeepers import Kind, Zookeeper, java_missing
+from tests.kit.launcher import Kind, Zookeeper, free_ports, java_missing
 from trioquorum.testing import ZooKeeper
 
 MANY = 1000

@@ -21,6 +21,7 @@ from bench import etcd, java, machine, syncobj
 from bench.race import RETRY_S, Runner, first_write
 from bench.report import number, spread, table
 from bench.servers import HOST, SERVING_TIMEOUT_S, Servers, Trioquorum, ZooKeepers, mode
+from tests.kit.launcher import checkout_variables
 
 PEERS: Final = 3
 COMMAND_RUNS: Final = 3
@@ -43,7 +44,7 @@ class EmbeddedCluster(Servers):
     library = "trioquorum"
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"PYTHONPATH": f"{machine.REPOSITORY}:{machine.REPOSITORY / 'transports'}"}
+        return super().environment() | checkout_variables()
 
     def command(self, i: int) -> list[str]:
         members = {j: f"{HOST}:{ports.quorum}" for j, ports in self.peers.items()}
@@ -82,7 +83,8 @@ def run(kinds: Sequence[type[Servers]], rounds: int, seconds: float, settle_s: f
     """Measure the idle systems, then commands, then cold starts. The first start warms the caches for the others.
 
     Raises:
-        RuntimeError: a system exited, or did not keep its leader while it was idle.
+        AssertionError: a system exited.
+        RuntimeError: a system did not keep its leader while it was idle.
     """
     samples: Samples = defaultdict(lambda: defaultdict(list))
     with ExitStack() as stack:

@@ -42,7 +42,7 @@ def failover(make: Make, folder: Path, workload: Workload) -> tuple[Figures, lis
             modes = servers.wait_serving()
             leader = next(i for i, mode in modes.items() if mode == "leader")
             times.append(_kill(servers, leader, f"after{number}"))
-            servers.start_peer(leader)
+            servers.start(leader)
         return {"failover_s": statistics.median(times)}, times
 
 
@@ -77,7 +77,7 @@ def join(make: Make, folder: Path, workload: Workload) -> Figures:
         servers.kill(follower)
         servers.wipe(follower)
         path = f"{ensemble.root}/0/n{workload.znodes // workload.clients - 1}"
-        began = servers.start_peer(follower)
+        began = servers.start(follower)
         join_s = until_served(servers, follower, path) - began
         return {"join_s": join_s, "fill_per_s": fill_per_s}
 

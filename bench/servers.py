@@ -1,24 +1,31 @@
-"""Start, query and kill the benchmarked server processes on loopback."""
+"""The configuration of the benchmarked servers on loopback. ``tests/kit/launcher.py`` runs their processes."""
 
 import os
 import shutil
-import socket
-import subprocess
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 from bench import generate
 from bench.generate import Job, Outcome
 from bench.workload import Workload
-from trioquorum.tools.local.ensemble import free_ports
+from tests.kit import launcher
+from tests.kit.launcher import (
+    HOST as HOST,
+    MODULE,
+    Server,
+    ServerGroup,
+    checkout_variables,
+    four_letter,
+    peer_table,
+    port_tables,
+    serve_command,
+    write_zoo_cfg,
+)
 
-HOST: Final = "127.0.0.1"
 SERVING_TIMEOUT_S: Final = 60.0
-_POLL_S: Final = 0.02
 _WORD_TIMEOUT_S: Final = 5.0
 
 
@@ -27,7 +34,7 @@ class Ports:
         self.client, self.quorum, self.election, self.admin = client, quorum, election, admin
 
 
-class Servers(ABC):
+class Servers(ServerGroup[Server], ABC):
     """A context manager for a standalone server, or an ensemble of peers 1 to ``count``; it kills them on exit.
 
     ``many_clients`` lifts the limit on connections from one address, and ``transport`` is used for peer links. All
@@ -47,7 +54,7 @@ class Servers(ABC):
         self.many_clients = many_clients
         self.transport = transport
         self.peers = {i + 1: ports for i, ports in enumerate(ports_of(count))}
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        super().__init__({i: Server(folder / f"peer{i}.log", ports.client) for i, ports in self.peers.items()})
         folder.mkdir(parents=True)
         for i in self.peers:
             self.peer_folder(i).mkdir()
@@ -74,78 +81,17 @@ class Servers(ABC):
         """Return the servers' environment, which allows bytecode caching as for an installed program."""
         return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for i in list(self.processes):
-            self.kill(i)
-
     def peer_folder(self, i: int) -> Path:
         """Return a peer's working directory, which holds its data and configuration."""
         return self.folder / f"peer{i}"
 
-    def start(self) -> float:
-        """Start all peers, and return the ``time.perf_counter`` from just before the first."""
-        commands = {i: self.command(i) for i in self.peers}
+    def start(self, *ids: int) -> float:
+        """Start the given peers (default: all), and return the ``time.perf_counter`` from just before the first."""
+        commands = {i: self.command(i) for i in ids or self.ids}
         began = time.perf_counter()
         for i, command in commands.items():
-            self._spawn(i, command)
+            self.servers[i].launch(command, self.environment(), self.peer_folder(i))
         return began
-
-    def start_peer(self, i: int) -> float:
-        """Start one peer, and return the ``time.perf_counter`` from just before."""
-        command = self.command(i)
-        began = time.perf_counter()
-        self._spawn(i, command)
-        return began
-
-    def _spawn(self, i: int, command: Sequence[str]) -> None:
-        with (self.folder / f"peer{i}.log").open("ab") as log:
-            self.processes[i] = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=self.peer_folder(i),
-                env=self.environment(),
-            )
-
-    def kill(self, i: int) -> None:
-        """Send SIGKILL to peer ``i`` and wait for it to exit."""
-        process = self.processes.pop(i)
-        process.kill()
-        process.wait()
-
-    def modes(self) -> dict[int, str | None]:
-        """Return the mode of each running peer, or None for one that is not serving."""
-        return {i: self.mode(i) for i in self.processes}
-
-    def wait_serving(self) -> dict[int, str]:
-        """Wait until every running peer serves, and return their modes.
-
-        Raises:
-            RuntimeError: a peer exited, or the wait timed out.
-        """
-        deadline = time.monotonic() + SERVING_TIMEOUT_S
-        while time.monotonic() < deadline:
-            self.check_alive()
-            found = {i: what for i, what in self.modes().items() if what is not None}
-            if len(found) == len(self.processes):
-                return found
-            time.sleep(_POLL_S)
-        raise RuntimeError(f"{self.name}: not all peers serve after {SERVING_TIMEOUT_S:.0f} s: {self.modes()}")
-
-    def check_alive(self) -> None:
-        """Check that every started process is still running.
-
-        Raises:
-            RuntimeError: a process exited; the message has the tail of its log.
-        """
-        for i, process in self.processes.items():
-            if process.poll() is not None:
-                log = (self.folder / f"peer{i}.log").read_text(errors="replace")
-                raise RuntimeError(f"{self.name} peer {i} ended with {process.returncode}: {log[-2000:]}")
 
     def pids(self) -> dict[int, int]:
         return {i: process.pid for i, process in self.processes.items()}
@@ -195,26 +141,18 @@ class Trioquorum(ZooKeepers):
 
     name = "trioquorum"
     transports = ("tcp", "ws")
-    checkout: Path = Path(__file__).parent.parent
-    module: tuple[str, ...] = ("-m", "trioquorum")
+    checkout: Path = launcher.REPOSITORY
+    module: tuple[str, ...] = MODULE
     """The interpreter arguments that precede the ``trioquorum`` command line."""
 
     def write_files(self) -> None:
         lines = ["[limits]", *(["connections_per_ip_max = 0"] if self.many_clients else []), ""]
-        scheme = self.transport
-        lines += [
-            f'[[peer]]\nid = {i}\nclient = "tcp://{HOST}:{p.client}"\n'
-            f'quorum = "{scheme}://{HOST}:{p.quorum}"\nelection = "{scheme}://{HOST}:{p.election}"\n'
-            for i, p in self.peers.items()
-        ]
+        for i, ports in self.peers.items():
+            quorum, election = (f"{self.transport}://{HOST}:{port}" for port in (ports.quorum, ports.election))
+            lines.append(peer_table(i, client=f"tcp://{HOST}:{ports.client}", quorum=quorum, election=election))
         (self.folder / "peers.toml").write_text("\n".join(lines))
-        alone = {
-            "clientPort": self.peers[1].client,
-            "clientPortAddress": HOST,
-            "dataDir": self.peer_folder(1) / "data",
-            "maxClientCnxns": 0,
-        }
-        (self.folder / "zoo.cfg").write_text("".join(f"{name}={value}\n" for name, value in alone.items()))
+        alone = [f"clientPort={self.peers[1].client}", f"clientPortAddress={HOST}", "maxClientCnxns=0"]
+        write_zoo_cfg(self.folder / "zoo.cfg", self.peer_folder(1) / "data", alone)
 
     def snapshot_every(self, txns: int) -> None:
         with (self.folder / "zoo.cfg").open("a") as file:
@@ -223,10 +161,10 @@ class Trioquorum(ZooKeepers):
         peers.write_text(peers.read_text().replace("[limits]\n", f"[limits]\nsnap_count = {txns}\n", 1))
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"PYTHONPATH": f"{self.checkout}{os.pathsep}{self.checkout / 'transports'}"}
+        return super().environment() | checkout_variables(self.checkout)
 
     def command(self, i: int) -> list[str]:
-        serve = [sys.executable, *self.module, "serve"]
+        serve = serve_command(program=self.module)
         if len(self.peers) == 1 and self.many_clients:
             return [*serve, "--config", str(self.folder / "zoo.cfg")]
         serve += ["--data-dir", str(self.peer_folder(i) / "data")]
@@ -245,34 +183,18 @@ def trioquorum_of(name: str, checkout: Path) -> type[Trioquorum]:
 
 def ports_of(count: int) -> list[Ports]:
     """Return currently free ports for ``count`` peers."""
-    found = free_ports(4 * count)
-    return [Ports(*found[at : at + 4]) for at in range(0, len(found), 4)]
-
-
-def ask(port: int, word: str) -> str:
-    """Send a four-letter command and return the response, which is empty if the connection fails."""
-    answer = b""
-    try:
-        with socket.create_connection((HOST, port), _WORD_TIMEOUT_S) as sock:
-            sock.sendall(word.encode())
-            while chunk := sock.recv(65536):
-                answer += chunk
-    except OSError:
-        return ""
-    return answer.decode(errors="replace")
+    tables = port_tables(range(count), 4)
+    return [Ports(*(table[i] for table in tables)) for i in range(count)]
 
 
 def mode(port: int) -> str | None:
     """Return the mode from ``srvr`` (``leader``, ``follower`` or ``standalone``), or None if it is not serving."""
-    for line in ask(port, "srvr").splitlines():
-        if line.startswith("Mode: "):
-            return line[6:].strip()
-    return None
+    return launcher.mode(port, _WORD_TIMEOUT_S)
 
 
 def fsyncs(port: int) -> int:
     """Return the cumulative number of log flushes from ``mntr``, or 0 if it is not reported."""
-    for line in ask(port, "mntr").splitlines():
+    for line in four_letter(port, "mntr", _WORD_TIMEOUT_S).splitlines():
         name, _, value = line.partition("\t")
         if name == "zk_cnt_fsynctime":
             return int(float(value))

@@ -35,7 +35,7 @@ def run(make: Make, folder: Path, workload: Workload, prepared: Path) -> tuple[F
 
         def on_line(line: str) -> None:
             if line == "measuring":
-                began = servers.start_peer(joins)
+                began = servers.start(joins)
                 joined.append((began, beside.submit(until_served, servers, joins, last_path(workload))))
 
         job = Job(

@@ -1,7 +1,6 @@
 """Both servers with the same ``zoo.cfg``, optionally with mutual TLS for clients and between peers."""
 
 import ssl
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +11,7 @@ from bench import machine
 from bench.java import JavaZooKeeper
 from bench.production.client import Load
 from bench.servers import HOST, followers_first
-from trioquorum.tools.local.ensemble import free_ports
+from tests.kit.launcher import checkout_variables, free_ports, serve_command
 
 TLS_MODES: Final = ("none", "clients", "peers", "all")
 
@@ -85,10 +84,10 @@ class OurEnsemble(JavaEnsemble):
     checkout = machine.REPOSITORY
 
     def command(self, i: int) -> list[str]:
-        return [sys.executable, "-m", "trioquorum", "serve", "--config", str(self.peer_folder(i) / "zoo.cfg")]
+        return serve_command("--config", self.peer_folder(i) / "zoo.cfg")
 
     def environment(self) -> dict[str, str]:
-        return super().environment() | {"PYTHONPATH": f"{self.checkout}:{self.checkout / 'transports'}"}
+        return super().environment() | checkout_variables(self.checkout)
 
 
 def other_build(name: str, checkout: Path) -> type[OurEnsemble]:

@@ -88,7 +88,7 @@ def storm(ensemble: JavaEnsemble, count: int) -> Figures:
             "most reconnects in flight": load.reconnecting_max,
             "expired sessions": sum(session.expired for session in sessions),
         }
-    ensemble.start_peer(leader)
+    ensemble.start(leader)
     return figures
 
 
@@ -133,7 +133,7 @@ def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
             load.call_later(_WRITE_INTERVAL_S, write_due)
 
         write_due()
-        ensemble.start_peer(follower)
+        ensemble.start(follower)
         while ensemble.mode(follower) is None:
             ensemble.check_alive()
             if time.monotonic() > began + JOIN_TIMEOUT_S:

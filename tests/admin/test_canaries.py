@@ -25,7 +25,7 @@ from typer.testing import CliRunner
 
 from tests.admin.scene import Scene
 from tests.kit.certificates import Authority, encrypted
-from tests.kit.processes import four_letter, free_ports, mode, wait_until
+from tests.kit.launcher import four_letter, free_ports, mode, wait_until
 from trioquorum import cli
 from trioquorum.admin import feed
 from trioquorum.admin.commands import ALIASES

@@ -12,7 +12,7 @@ import trio
 
 from tests.admin.test_commands import server
 from tests.kit.certificates import Authority
-from tests.kit.processes import four_letter
+from tests.kit.launcher import four_letter
 from trioquorum.client import connect_tcp
 from trioquorum.config.security import TlsSettings
 from trioquorum.server.tls.contexts import own_certificate

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.admin.test_commands import Administered
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.admin.state import PeerState
 from trioquorum.admin.top import KEYS_KEPT, SLOW_REQUESTS_MAX, TRIM_THRESHOLD, RequestSampler
 from trioquorum.cli import app

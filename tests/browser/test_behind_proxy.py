@@ -17,7 +17,7 @@ import trustme
 from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import WITHIN_S, Watched
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.tools.local.ensemble import free_ports
 
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")

@@ -14,7 +14,7 @@ from playwright.sync_api import Page, expect
 
 from tests.admin.test_feed import parts
 from tests.browser.conftest import WITHIN_S, RunningEnsemble, Watched
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.admin.feed import (
     AnyFrame,
     EventFrame,

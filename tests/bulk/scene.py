@@ -9,7 +9,7 @@ import trio
 from trio_websocket import wrap_client_stream
 from typer.testing import CliRunner
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.admin.server import serve
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.admin.subtrees import SUBTREE_PROTOCOL

@@ -9,7 +9,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 import trioquorum
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.cli import app
 from trioquorum.client.blocking import Client
 from trioquorum.errors import ConfigError, StorageError

@@ -2,8 +2,6 @@
 
 import json
 import re
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.request import urlopen
@@ -14,7 +12,15 @@ from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL
 
 from tests.kit.certificates import peer_sasl, peer_tls
-from tests.kit.processes import Served, four_letter, mode, wait_until
+from tests.kit.launcher import (
+    Server,
+    ServerGroup,
+    four_letter,
+    port_tables,
+    serve_command,
+    write_zoo_cfg,
+)
+from tests.kit.processes import Served
 from trioquorum.server.tls import key_stores
 from trioquorum.tools.local.ensemble import free_ports
 
@@ -29,17 +35,13 @@ IMAGE = (
 PROMETHEUS = "metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider\n"
 
 
-class Distribution(Served):
+class Distribution(ServerGroup[Server], Served):
     """``count`` servers, each with a ``zoo.cfg``, a data directory and free ports."""
 
     def __init__(self, folder: Path, count: int) -> None:
         self.folder = folder
-        self.ids = list(range(1, count + 1))
-        ports = free_ports(5 * count)
-        self.ports, self.quorum, self.election, self.admin, self.metrics = (
-            dict(zip(self.ids, ports[kind::5], strict=True)) for kind in range(5)
-        )
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        ports, self.quorum, self.election, self.admin, self.metrics = port_tables(range(1, count + 1), 5)
+        super().__init__({i: Server(folder / f"{i}/log", port) for i, port in ports.items()})
 
     def line(self, i: int, host: str = "127.0.0.1", client: str = "") -> str:
         return f"server.{i}={host}:{self.quorum[i]}:{self.election[i]};{client}{self.ports[i]}\n"
@@ -47,18 +49,9 @@ class Distribution(Served):
     def start(self, text: Callable[[int], str]) -> None:
         for i in self.ids:
             data = self.folder / str(i)
-            data.mkdir()
-            (data / "myid").write_text(f"{i}\n")
-            (data / "zoo.cfg").write_text(f"dataDir={data}\nadmin.serverPort={self.admin[i]}\n{COMMON}{text(i)}")
-            command = [sys.executable, "-m", "trioquorum", "serve", "--config", str(data / "zoo.cfg")]
-            with (data / "log").open("wb") as log:
-                self.processes[i] = subprocess.Popen(command, stdout=log, stderr=log)
-        for i in self.ids:
-            wait_until(f"server {i} serves", lambda i=i: self._serves(i), 30)
-
-    def _serves(self, i: int) -> str | None:
-        assert self.processes[i].poll() is None, (self.folder / str(i) / "log").read_text()[-2000:]
-        return mode(self.ports[i])
+            write_zoo_cfg(data / "zoo.cfg", data, [f"admin.serverPort={self.admin[i]}", COMMON + text(i)], i)
+            self.servers[i].launch(serve_command("--config", data / "zoo.cfg"))
+        self.wait_serving()
 
     def written_and_read(self) -> None:
         """Write through the first server and check the value through the last."""
@@ -70,17 +63,11 @@ class Distribution(Served):
             client.stop()
             client.close()
 
-    def stop(self) -> None:
-        for process in self.processes.values():
-            process.kill()
-            process.wait()
-
 
 @pytest.fixture
 def distribution(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Distribution]:
-    found = Distribution(tmp_path, request.param)
-    yield found
-    found.stop()
+    with Distribution(tmp_path, request.param) as found:
+        yield found
 
 
 def get(port: int, path: str) -> str:

@@ -11,7 +11,7 @@ from kazoo.security import make_digest_acl, make_digest_acl_credential
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from tests.offline.histories import RandomHistory
 from trioquorum import Server
 from trioquorum.cli import app, connection

@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from tests.kit.processes import Ensemble, four_letter, free_ports
+from tests.kit.launcher import four_letter, free_ports
+from tests.kit.processes import Ensemble
 from trioquorum.config import FOUR_LETTER_WORDS
 
 pytestmark = pytest.mark.realtime

@@ -12,7 +12,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.cli import app
 from trioquorum.config import PeerSpec, load_peers_toml, read_peers
 from trioquorum.errors import ConfigError

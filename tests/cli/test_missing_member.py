@@ -10,7 +10,8 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from tests.kit.processes import Ensemble, four_letter, free_ports, mode, wait_until
+from tests.kit.launcher import four_letter, free_ports, mode, wait_until
+from tests.kit.processes import Ensemble
 from trioquorum.cli import app
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]

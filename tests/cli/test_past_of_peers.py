@@ -4,7 +4,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.admin.test_commands import Administered
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.cli import app
 from trioquorum.offline.moments import format_time
 from trioquorum.process.clocks import wall_clock_ms

@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from tests.client.servers import place
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 
 __all__ = ["place"]
 

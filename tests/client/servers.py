@@ -8,8 +8,7 @@ import anyio
 import pytest
 
 from tests.client.kit import BACKENDS
-from tests.kit.processes import free_ports
-from tests.kit.zookeepers import Zookeeper, java_missing
+from tests.kit.launcher import Zookeeper, free_ports, java_missing
 from trioquorum.client import Client, connect_tcp
 from trioquorum.testing import ZooKeeper
 

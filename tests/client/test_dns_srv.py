@@ -13,7 +13,7 @@ import dns.rrset
 import pytest
 from typer.testing import CliRunner
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.cli import app
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.client import connect_tcp, dns_srv

@@ -21,7 +21,7 @@ import pytest
 
 from tests.client import cells
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import Acl, Code, Perm, RequestFailed, blocking
 from trioquorum.testing import ZooKeeper

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client import blocking
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime, pytest.mark.timeout(120)]

@@ -18,7 +18,7 @@ import anyio
 import pytest
 
 from tests.client.cells import BACKENDS, run_on
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.client import (
     Acl,
     BadArgumentsError,

@@ -9,7 +9,7 @@ import trio
 from kazoo.client import KazooClient
 
 from tests.client.test_lease import simulated
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import TimedOut, blocking, recipes
 

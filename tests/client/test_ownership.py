@@ -18,7 +18,7 @@ import trio
 from tests.client.cells import BACKENDS, run_on, run_without_suspending
 from tests.client.test_lease import simulated
 from tests.client.test_runtime import SOON_S, abandoned_job, until
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.client import SessionExpiredError, blocking, connect_tcp, lifecycle, recipes, record
 from trioquorum.runtime import workers
 

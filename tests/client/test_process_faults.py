@@ -25,7 +25,7 @@ import trio
 import trioquorum
 from tests.client import servers
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import Code, SessionExpiredError, blocking, clock, recipes
 from trioquorum.testing import ZooKeeper

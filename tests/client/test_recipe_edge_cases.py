@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tests.client.test_lease import simulated
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.client import RequestFailed, TimedOut, blocking, connect_tcp, recipes
 
 realtime = pytest.mark.realtime

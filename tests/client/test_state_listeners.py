@@ -9,7 +9,7 @@ import anyio
 import pytest
 
 from tests.client.kit import BACKENDS, play
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.client import ConnectFailed, State, blocking, connect
 from trioquorum.process.trio_thread import TrioThread
 

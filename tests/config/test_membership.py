@@ -9,7 +9,7 @@ import trio
 from typer.testing import CliRunner
 
 from tests.config.test_rewriting import FIRST, SECOND, THIRD, start, versioned, warnings_in, write_files
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.cli import app
 from trioquorum.client import connect_tcp
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg

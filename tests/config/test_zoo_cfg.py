@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given, strategies as st
 from kazoo.client import KazooClient
 
-from tests.kit.processes import Ensemble, wait_until
+from tests.kit.launcher import wait_until
+from tests.kit.processes import Ensemble
 from trioquorum import config
 from trioquorum.admin.settings import build_admin_settings
 from trioquorum.config.zookeeper.properties import read_properties

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.certificates import peer_sasl
-from tests.kit.zookeepers import JARS_3_10, java_3_10_missing, java_command
+from tests.kit.launcher import JARS_3_10, java_3_10_missing, java_command
 from trioquorum.config.zookeeper.entries import KNOWN_KEYS
 from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg

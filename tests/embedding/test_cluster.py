@@ -15,7 +15,7 @@ import pytest
 import trio
 
 import trioquorum
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from trioquorum.client import ConfigError, ConnectionLoss, RequestFailed, State, blocking, recipes
 from trioquorum.config import FOUR_LETTER_WORDS
 from trioquorum.embedding.gateway import REMOTE_WORDS

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.timeout(240)]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import trioquorum
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client import ConfigError, blocking
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]

@@ -12,7 +12,7 @@ import trio
 
 import trioquorum
 from tests.embedding.deployment import deploy
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client import RequestFailed, State, blocking, recipes
 from trioquorum.embedding.instance import Instance
 from trioquorum.embedding.supervisor import explain_failure

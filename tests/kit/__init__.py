@@ -1,1 +1,1 @@
-"""Helpers that start real servers for tests."""
+"""Helpers that several test directories share. ``launcher`` runs server processes, also for the benchmark."""

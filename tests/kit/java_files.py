@@ -8,8 +8,7 @@ from typing import Any, Final
 
 from kazoo.client import KazooClient
 
-from tests.kit.processes import four_letter, free_ports
-from tests.kit.zookeepers import Zookeeper, java_command
+from tests.kit.launcher import Zookeeper, four_letter, free_ports, java_command
 from tests.storage.kit import STAT_FIELDS
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.acl import digest_id

@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 from typing import Final, Self
 
+from tests.kit.launcher import Kind
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.zookeepers import Kind
 
 PROGRAMS: Final = {
     "ssh": 'HOST=$1; export HOST; shift; exec sh -c "$*"',

@@ -10,8 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.kit.processes import free_ports, wait_until
-from tests.kit.zookeepers import Zookeeper
+from tests.kit.launcher import Zookeeper, free_ports, wait_until
 from tests.peer.kit import note
 from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp

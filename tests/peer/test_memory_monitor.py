@@ -6,7 +6,7 @@ import sys
 import pytest
 import trio
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.client import connect_tcp
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull, MemoryUsedElsewhere, ReplicaMemoryLow

@@ -24,7 +24,7 @@ from tests.kit.auth import (
     who,
 )
 from tests.kit.certificates import SERVER_NAME, Authority, subject
-from tests.kit.processes import four_letter, free_ports, wait_until
+from tests.kit.launcher import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import AsyncRaw, Server, exists
 from tests.pipeline.auth_requests import CONFIG, DEMANDING, JAAS, answers
 from tests.server.test_tls import serving as serving_tls, settings

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from trioquorum.events import Events, SessionExpired
 from trioquorum.process import output, program_log
 from trioquorum.process.output import AUDIT, LOG, OutputQueue

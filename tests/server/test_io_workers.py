@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.kit.processes import four_letter, free_ports, wait_until
+from tests.kit.launcher import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import (
     PING,
     AsyncRaw,

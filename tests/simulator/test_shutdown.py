@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from tests.kit.samples import sample
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import connect_tcp

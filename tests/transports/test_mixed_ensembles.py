@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import trustme
 
-from tests.kit.processes import Ensemble, four_letter, wait_until
+from tests.kit.launcher import four_letter, wait_until
+from tests.kit.processes import Ensemble
 from trioquorum.errors import ConfigError
 from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
 

@@ -23,8 +23,9 @@ from typing import Any, Final
 from kazoo.client import KazooClient
 
 from tests.kit.crashing import EPOCHS, POINTS, RUNNING, STARTING, TAKING_OVER, TRUNCATING
+from tests.kit.launcher import wait_until
 from tests.kit.load import Load, Writer
-from tests.kit.processes import Ensemble, tree_of, wait_until
+from tests.kit.processes import Ensemble, tree_of
 
 ANY_MOMENT: Final = "any moment"
 WAITING: Final = "while a write waits for its quorum"
@@ -76,7 +77,7 @@ class CrashingEnsemble(Ensemble):
             raise AssertionError(f"{error}: {self._orders(i).read_text()}; {self.log(i).read_text()[-2000:]}") from None
         assert done.exists(), f"peer {i} ended elsewhere: {self.log(i).read_text()[-3000:]}"
         done.unlink()
-        del self.processes[i]
+        self.kill(i)
 
 
 class BoundedWriter(Writer):

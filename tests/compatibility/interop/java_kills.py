@@ -9,17 +9,10 @@ import tempfile
 import time
 from functools import partial
 from pathlib import Path
-from signal import SIGKILL
 
+from tests.kit.launcher import wait_until
 from tests.kit.load import Load
-from tests.kit.mixed import SERVING_S, MixedEnsemble
-from tests.kit.processes import wait_until
-
-
-def kill(ensemble: MixedEnsemble, i: int) -> None:
-    """Kill server ``i`` with SIGKILL."""
-    ensemble.servers[i].signal(SIGKILL)
-    ensemble.servers[i].stop()
+from tests.kit.mixed import MixedEnsemble
 
 
 def _written(load: Load, enough: int) -> bool:
@@ -40,19 +33,19 @@ def play(folder: Path, rounds: int, rng: random.Random) -> int:
             for number in range(rounds):
                 time.sleep(rng.uniform(0, 1))
                 changing, other = rng.sample(list(ensemble.kinds), 2)
-                kill(ensemble, changing)
+                ensemble.kill(changing)
                 killed += 1
                 ensemble.become(changing, "ours" if ensemble.kinds[changing] == "java" else "java")
                 if rng.random() < 0.5:
                     # While the first one starts, is elected or takes the history over.
                     time.sleep(rng.uniform(0, 3))
-                    kill(ensemble, other)
+                    ensemble.kill(other)
                     killed += 1
                     time.sleep(rng.uniform(0, 1))
                     ensemble.start(other)
                 ensemble.wait_serving()
                 enough = load.acknowledged + 10
-                wait_until("clients write again", partial(_written, load, enough), SERVING_S)
+                wait_until("clients write again", partial(_written, load, enough))
                 print(f"round {number + 1}: {ensemble.kinds}, {load.acknowledged} writes", flush=True)
         ensemble.wait_equal()
         first, *others = ensemble.trees()

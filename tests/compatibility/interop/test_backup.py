@@ -11,9 +11,9 @@ import trio
 
 from tests.compatibility.interop.test_crashes import progress
 from tests.kit.killable_client import DoomedClient
+from tests.kit.launcher import Zookeeper, four_letter, free_ports, mode, wait_until
 from tests.kit.load import Load
-from tests.kit.processes import Ensemble, four_letter, free_ports, mode, tree_of, wait_until
-from tests.kit.zookeepers import Zookeeper
+from tests.kit.processes import Ensemble, tree_of
 from tests.tools.backup.kit import replayed, told
 from trioquorum.tools.backup import archive
 from trioquorum.tools.backup.directory import load_directory

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.wire.records import CreateFlag, CreateRequest, CreateTtlRequest, Op, PathStatResponse

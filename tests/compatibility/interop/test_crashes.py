@@ -12,8 +12,9 @@ import pytest
 
 from tests.compatibility.interop.crash_points import ANY_MOMENT, WAITING, crash, some
 from tests.kit.killable_client import DoomedClient
+from tests.kit.launcher import wait_until
 from tests.kit.load import Load
-from tests.kit.processes import Ensemble, tree_of, wait_until
+from tests.kit.processes import Ensemble, tree_of
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 

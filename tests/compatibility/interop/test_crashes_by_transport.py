@@ -6,8 +6,9 @@ import pytest
 
 from tests.compatibility.interop.test_crashes import check_all, progress, restart
 from tests.kit.certificates import Authority
+from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.load import Load
-from tests.kit.processes import Ensemble, free_ports, mode, wait_until
+from tests.kit.processes import Ensemble
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -78,7 +78,7 @@ def rss(pid: int) -> int:
 def test_requests_up_to_50_mb_limit_work(tmp_path: Path) -> None:
     limits = f"[limits]\nclient_frame_bytes_max = {LIMIT}\nsnap_count = 12"
     with Ensemble(tmp_path, tick_time_ms=2000, extra=limits) as ensemble:
-        ensemble.start().wait_serving(60)
+        ensemble.start().wait_serving(timeout_s=60)
         leader, (follower, other) = ensemble.leader(), ensemble.followers()
         write_all(ensemble.ports[follower])
         for peer in ensemble.ids:
@@ -89,11 +89,11 @@ def test_requests_up_to_50_mb_limit_work(tmp_path: Path) -> None:
         with Client(ensemble.ports[leader]) as client:
             for number in range(5):
                 client.ask(set_data(number, "/value", VALUE[number:]))
-        ensemble.start(other).wait_serving(100)
+        ensemble.start(other).wait_serving(timeout_s=100)
         check_all(ensemble.ports[other], VALUE[4:])
         ensemble.kill(follower)
         shutil.rmtree(ensemble.data_dir(follower))
-        ensemble.start(follower).wait_serving(100)
+        ensemble.start(follower).wait_serving(timeout_s=100)
         check_all(ensemble.ports[follower], VALUE[4:])
         assert ensemble.leader() == leader
         used = {peer: rss(process.pid) for peer, process in ensemble.processes.items()}
@@ -102,7 +102,7 @@ def test_requests_up_to_50_mb_limit_work(tmp_path: Path) -> None:
 
         for peer in ensemble.ids:
             ensemble.stop(peer, 60)
-        ensemble.start().wait_serving(100)
+        ensemble.start().wait_serving(timeout_s=100)
         for peer in ensemble.ids:
             check_all(ensemble.ports[peer], VALUE[4:])
         print(f"{time.process_time():.0f} s")

@@ -11,7 +11,8 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import SystemZookeeperError
 
-from tests.kit.processes import Ensemble, four_letter, tree_of, wait_until
+from tests.kit.launcher import four_letter, wait_until
+from tests.kit.processes import Ensemble, tree_of
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 

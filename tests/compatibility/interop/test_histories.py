@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.interop.test_rolling_upgrade import Upgrading
+from tests.kit.launcher import java_missing, wait_until
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import wait_until
-from tests.kit.zookeepers import java_missing
 
 pytestmark = [pytest.mark.realtime, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -113,4 +112,4 @@ def test_foreign_directory_is_replaced_under_a_zookeeper_leader(tmp_path):
         [source] = foreign.servers[3].folder.glob("**/version-2")
         shutil.copytree(source, own.servers[3].folder / source.relative_to(foreign.servers[3].folder))
         check_foreign_directory_is_replaced(own.start(3), own.servers[3].folder)
-        assert "digest_mismatch" in own.said(3)
+        assert "digest_mismatch" in own.servers[3].output()

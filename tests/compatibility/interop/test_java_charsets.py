@@ -4,8 +4,7 @@ import pytest
 import trio
 from kazoo.client import KazooClient
 
-from tests.kit.processes import free_ports
-from tests.kit.zookeepers import Zookeeper, java_missing
+from tests.kit.launcher import Zookeeper, free_ports, java_missing
 from tests.protocol.recovery.disks import directory_with, files_in, unchecked_ensemble, without
 from tests.tools.backup.test_commands import run as run_command
 from trioquorum.storage.memory_disk import MemoryDisk

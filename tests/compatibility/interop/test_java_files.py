@@ -20,10 +20,10 @@ from tests.compatibility.interop.test_crashes import leave_an_uncommitted_tail, 
 from tests.compatibility.interop.test_reconfig import EXTRA, PASSWORD, server
 from tests.kit.java_files import CONFIG, PROPERTIES, Judgement, Nodes, dump, judge
 from tests.kit.killable_client import DoomedClient
+from tests.kit.launcher import Kind, Zookeeper, free_ports, java_missing, wait_until
 from tests.kit.load import Load
-from tests.kit.processes import Ensemble, free_ports, wait_until
+from tests.kit.processes import Ensemble
 from tests.kit.samples import sample
-from tests.kit.zookeepers import Kind, Zookeeper, java_missing
 from tests.storage.kit import seen_tree
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
@@ -223,9 +223,7 @@ def test_java_loads_files_of_killed_server(
     wait_until("there is a snapshot of it", lambda: len(list(folder.glob("snapshot.*"))) > 1)
     client.create("/behind", b"the snapshot")
     seen = dump(standalone.port)
-    assert standalone.process is not None
-    standalone.process.kill()
-    standalone.process.wait()
+    standalone.kill()
     client.stop()
     client.close()
     found, tree = assert_java_agrees(folder, tmp_path / "java")

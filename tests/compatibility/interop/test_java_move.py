@@ -8,11 +8,10 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.kit.certificates import peer_tls
+from tests.kit.launcher import java_missing, wait_until
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.operators import Operators
-from tests.kit.processes import wait_until
-from tests.kit.zookeepers import java_missing
 
 pytestmark = [
     pytest.mark.realtime,

@@ -8,10 +8,9 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError
 
+from tests.kit.launcher import Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
 from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import four_letter, free_ports, mode, wait_until
-from tests.kit.zookeepers import Kind, java_missing, package_version
 from trioquorum.wire.records import Op
 
 pytestmark = [
@@ -38,7 +37,7 @@ def write_through(ensemble: MixedEnsemble, i: int) -> None:
     assert transaction.commit()[0] == f"/by{i}/multi"
     client.sync("/")
     session = client.client_id
-    for other in ensemble.running:
+    for other in ensemble.processes:
         seen = ensemble.client(other)
         seen.sync("/")
         assert seen.get(f"/by{i}")[0] == b"19"
@@ -140,7 +139,7 @@ def test_reconfig_join_lead_and_leave_in_mixed_ensemble(tmp_path: Path, kind: Ki
         reconfigure(client, ensemble.server_lines[4], None, {1, 2, 3, 4})
         ensemble.wait_equal()
         wait_until("its vote counts", lambda: write_without(ensemble, client), 60)
-        for gone in (ensemble.leader(), min(ensemble.running)):
+        for gone in (ensemble.leader(), min(ensemble.processes)):
             began = time.monotonic()
             reconfigure(client, None, str(gone), members(client) - {gone})
             took_s = time.monotonic() - began
@@ -190,4 +189,4 @@ def test_mixed_ensemble_recovers_when_designated_leader_dies(tmp_path: Path) -> 
 
 def leads(ensemble: MixedEnsemble, i: int) -> bool:
     """Return whether the log output of server ``i`` shows that it has started to lead."""
-    return any(sign in ensemble.said(i) for sign in ("new=leading", "Peer state changed: leading"))
+    return any(sign in ensemble.servers[i].output() for sign in ("new=leading", "Peer state changed: leading"))

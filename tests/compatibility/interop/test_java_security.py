@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from tests.kit.certificates import peer_sasl, peer_tls
+from tests.kit.launcher import Kind, java_missing
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.zookeepers import Kind, java_missing
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 

@@ -7,16 +7,15 @@ import time
 from contextlib import ExitStack
 from datetime import datetime
 from pathlib import Path
-from signal import SIGKILL, SIGSTOP
+from signal import SIGSTOP
 
 import pytest
 
 from tests.compatibility.interop.java_kills import play
 from tests.kit.certificates import peer_sasl, peer_tls
+from tests.kit.launcher import Kind, free_ports, java_missing, package_version, wait_until
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import free_ports, wait_until
-from tests.kit.zookeepers import Kind, java_missing, package_version
 
 pytestmark = [
     pytest.mark.realtime,
@@ -54,7 +53,7 @@ def test_idle_connections_do_not_delay_java_follower(tmp_path: Path) -> None:
         for address in [*elections, ("127.0.0.3", ensemble.quorum_ports[3])] * 5:
             sockets.enter_context(socket.create_connection(address))
         ensemble.start(1).wait_serving(1)
-        took_s = seconds_between(ensemble.said(1), "New election", "following - broadcast")
+        took_s = seconds_between(ensemble.servers[1].output(), "New election", "following - broadcast")
         print(f"a follower joined within {took_s:.2f} s")
         assert took_s < 8  # It would take 10.
 
@@ -66,7 +65,7 @@ def test_lower_id_gets_prompt_callback_over_tls_1_3(tmp_path: Path) -> None:
     with MixedEnsemble(tmp_path, {1: "ours", 2: "java", 3: "java"}, lines) as ensemble:
         ensemble.start(2, 3).wait_serving()
         ensemble.start(1).wait_serving(1)
-        took_s = seconds_between(ensemble.said(1), "new=looking", "new=following")
+        took_s = seconds_between(ensemble.servers[1].output(), "new=looking", "new=following")
         print(f"it found the leader within {took_s:.2f} s")
         assert took_s < 3  # It would take 5.
 
@@ -92,8 +91,8 @@ def test_java_followers_join_under_load(tmp_path: Path) -> None:
         assert trees[0] == trees[1] == trees[2]
         assert load.check(trees[0]) == []
         for i in (1, 2):
-            assert "NullPointerException" not in ensemble.said(i)
-            assert "Committing zxid" not in ensemble.said(i)
+            assert "NullPointerException" not in ensemble.servers[i].output()
+            assert "Committing zxid" not in ensemble.servers[i].output()
 
 
 def zxid_of(file: Path) -> int:
@@ -126,8 +125,8 @@ def test_log_with_gap_is_not_sent_as_diff(tmp_path: Path) -> None:
         ensemble.start(2, 3).wait_serving()
         assert ensemble.leader() == 3
         ensemble.start(1).wait_serving(1)
-        assert "log_unusable" in ensemble.said(3)
-        assert "mode=SNAP" in ensemble.said(3)
+        assert "log_unusable" in ensemble.servers[3].output()
+        assert "mode=SNAP" in ensemble.servers[3].output()
         client = ensemble.client(1)
         client.create("/behind")
         client.stop()
@@ -149,11 +148,7 @@ def test_crash_after_truncation_recovers(tmp_path: Path) -> None:
         log = tmp_path / "server3/data/version-2"
         wait_until("the tail is logged", lambda: any(b"/tail" in it.read_bytes() for it in log.glob("log.*")))
         for i in (2, 3):
-            process = ensemble.servers[i].process
-            assert process is not None
-            process.kill()
-            process.wait()
-            ensemble.servers[i].process = None
+            ensemble.kill(i)
         client.stop()
         client.close()
         ensemble.start(1, 2).wait_serving()
@@ -165,7 +160,7 @@ def test_crash_after_truncation_recovers(tmp_path: Path) -> None:
         assert process is not None
         wait_until("it dies behind the truncation", lambda: process.poll() is not None, 60)
         assert (tmp_path / "orders.done").exists()
-        ensemble.servers[3].process = None
+        ensemble.kill(3)
         ensemble.start(3).wait_serving(3)
         ensemble.wait_equal()
         trees = ensemble.trees()
@@ -196,12 +191,6 @@ def test_local_session_of_java_follower_is_upgraded(tmp_path: Path) -> None:
 # What a server that was away gets from a leader of the other kind: a snapshot, what just waits, or the end cut off.
 
 KINDS = pytest.mark.parametrize(("others", "kind"), [("java", "ours"), ("ours", "java")])
-
-
-def kill(ensemble: MixedEnsemble, i: int) -> None:
-    server = ensemble.servers[i]
-    server.signal(SIGKILL)
-    server.stop()
 
 
 def assert_equal(ensemble: MixedEnsemble) -> None:
@@ -278,7 +267,7 @@ def test_uncommitted_tail_is_discarded(tmp_path: Path, others: Kind, kind: Kind,
         log = ensemble.folder / "server3/data/version-2"
         wait_until("the tail is logged", lambda: any(b"/tail2" in it.read_bytes() for it in log.glob("log.*")))
         for i in (3, 2, 1):
-            kill(ensemble, i)
+            ensemble.kill(i)
         client.stop()
         client.close()
         ensemble.start(1, 2).wait_serving()
@@ -289,7 +278,7 @@ def test_uncommitted_tail_is_discarded(tmp_path: Path, others: Kind, kind: Kind,
             client.close()
         ensemble.start(3).wait_serving(3)
         mode = "TRUNC" if mode and (package_version() or "").startswith("3.4.") else mode
-        assert f"mode={mode}" in ensemble.said(3) or not mode
+        assert f"mode={mode}" in ensemble.servers[3].output() or not mode
         for _ in range(2):
             # Until something is written, the servers name different last zxids: a session is enough.
             client = ensemble.client(1)

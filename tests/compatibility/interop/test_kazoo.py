@@ -29,7 +29,8 @@ from tests.compatibility.interop.kazoo_suite.run import (
     referee,
     run,
 )
-from tests.kit.processes import WITHIN_S, Served, wait_until
+from tests.kit.launcher import WITHIN_S, wait_until
+from tests.kit.processes import Served
 
 pytestmark = pytest.mark.realtime
 

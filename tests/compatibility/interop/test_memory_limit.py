@@ -16,7 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.raw_clients import (
     PING,
     Raw,

@@ -7,8 +7,8 @@ import pytest
 
 from tests.compatibility.interop.test_rolling_upgrade import Upgrading
 from tests.kit.gaps import Writing
+from tests.kit.launcher import wait_until
 from tests.kit.leases import heartbeat_ops
-from tests.kit.processes import wait_until
 from trioquorum.wire.records import Op
 
 pytestmark = pytest.mark.realtime

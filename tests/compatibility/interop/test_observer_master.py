@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import Ensemble, four_letter, tree_of, wait_until
+from tests.kit.launcher import four_letter, wait_until
+from tests.kit.processes import Ensemble, tree_of
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 

@@ -11,7 +11,8 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import BadArgumentsException, BadVersionError, NewConfigNoQuorumError, NoAuthError
 
 from tests.kit.gaps import Writing
-from tests.kit.processes import Ensemble, mode, wait_until
+from tests.kit.launcher import mode, wait_until
+from tests.kit.processes import Ensemble
 from trioquorum.tree.acl import digest_id
 
 pytestmark = pytest.mark.realtime

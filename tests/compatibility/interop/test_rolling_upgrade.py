@@ -9,7 +9,8 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.kit.gaps import Writing
-from tests.kit.processes import Ensemble, wait_until
+from tests.kit.launcher import wait_until
+from tests.kit.processes import Ensemble
 
 pytestmark = pytest.mark.realtime
 

@@ -20,8 +20,8 @@ from kazoo.security import make_acl
 
 from tests.compatibility.interop.kazoo_suite.run import run
 from tests.kit.certificates import Authority, subject
-from tests.kit.processes import Ensemble, four_letter, wait_until
-from tests.kit.zookeepers import Zookeeper, java_command, java_missing
+from tests.kit.launcher import Zookeeper, four_letter, java_command, java_missing, wait_until
+from tests.kit.processes import Ensemble
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import AuthSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg

@@ -10,7 +10,8 @@ from kazoo.exceptions import ConnectionLoss, EphemeralOnLocalSessionError, Rolle
 
 from tests.kit.inside import EnsembleInside
 from tests.kit.killable_client import DoomedClient
-from tests.kit.processes import Ensemble, Served, four_letter, wait_until
+from tests.kit.launcher import four_letter, wait_until
+from tests.kit.processes import Ensemble, Served
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop]
 

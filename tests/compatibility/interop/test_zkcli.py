@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.interop.zkcli.play import PROMPT, SCRIPTS, differences, ensemble, play
+from tests.kit.launcher import java_missing, package_version
 from tests.kit.transcripts import read_blocks
-from tests.kit.zookeepers import ThreeZookeepers, java_missing, package_version
+from tests.kit.zookeepers import ThreeZookeepers
 
 RECORDED_WITH = "3.8.0"
 

@@ -8,9 +8,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.compatibility.interop.test_java_roles import write_through
+from tests.kit.launcher import Zookeeper, four_letter, free_ports, java_3_10_missing
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import four_letter, free_ports
-from tests.kit.zookeepers import Zookeeper, java_3_10_missing
 from trioquorum.errors import Code
 from trioquorum.wire.client import MULTI_END
 from trioquorum.wire.records import (

@@ -12,9 +12,8 @@ from typing import Any, Final
 import pytest
 
 from tests.compatibility.replay.conversation import hold, load
-from tests.kit.processes import free_ports
+from tests.kit.launcher import Zookeeper, free_ports
 from tests.kit.samples import sample
-from tests.kit.zookeepers import Zookeeper
 
 pytestmark = pytest.mark.realtime
 

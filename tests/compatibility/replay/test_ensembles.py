@@ -15,9 +15,8 @@ from typing import Any, Final
 import pytest
 
 from tests.compatibility.replay.conversation import hold, load
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import Zookeeper, free_ports, mode, wait_until
 from tests.kit.samples import sample
-from tests.kit.zookeepers import Zookeeper
 
 pytestmark = pytest.mark.realtime
 
@@ -76,8 +75,7 @@ class Servers:
                 case "stop":
                     server.stop()
                 case "kill":
-                    server.signal(signal.SIGKILL)
-                    server.stop()
+                    server.kill()
                 case "pause":
                     server.signal(signal.SIGSTOP)
                 case "serve":

@@ -9,7 +9,8 @@ import trio
 
 from bench import generate, wire
 from bench.generate import GeneratorFailed, Job, Outcome
-from bench.servers import Trioquorum, ask, fsyncs
+from bench.servers import Trioquorum, fsyncs
+from tests.kit.launcher import four_letter
 from tests.project.bench.kit import VALUE_BYTES, fake_server, reply
 
 pytestmark = pytest.mark.realtime
@@ -130,7 +131,9 @@ async def test_generator_counts_match_server_state(tmp_path: Path) -> None:
 
         sets = sum(version(f"/r/{client}/n{node}") for client in range(2) for node in range(3))
         sock.close()
-        nodes = next(int(line[12:]) for line in ask(port, "srvr").splitlines() if line.startswith("Node count: "))
+        nodes = next(
+            int(line[12:]) for line in four_letter(port, "srvr", 5).splitlines() if line.startswith("Node count: ")
+        )
     filled = 1 + 2 * (1 + 3)  # the root; for each connection a folder and its znodes
     creates = nodes - 6 - filled  # six znodes are there from the beginning, the root counts twice
     assert outcome.sets <= sets

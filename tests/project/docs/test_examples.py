@@ -8,7 +8,7 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.samples import sample
 from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, normalize, own_test, read, steps
 from trioquorum import cli

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from tests.project.docs.pages import ROOT, all_blocks, blocks, steps
 from tests.project.docs.user import User, assert_shown, expect
 

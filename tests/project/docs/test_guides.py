@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import trioquorum.client
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read, steps
 from tests.project.docs.user import User, expect, read_lines
 from trioquorum.client import RequestFailed, TimedOut

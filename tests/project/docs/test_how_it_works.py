@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import Ensemble, free_ports
+from tests.kit.launcher import free_ports
+from tests.kit.processes import Ensemble
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = ROOT / "trioquorum"

@@ -14,7 +14,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
-from tests.kit.processes import free_ports, wait_until
+from tests.kit.launcher import free_ports, wait_until
 from tests.project.docs.pages import blocks, read, steps
 from tests.project.docs.user import assert_shown
 from trioquorum.client.blocking import Client, Election, Lock

@@ -15,7 +15,7 @@ import trio
 import typer
 from kazoo.client import KazooClient
 
-from tests.kit.processes import free_ports, mode, wait_until
+from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.raw_clients import rss_bytes
 from tests.robustness.fuzz import recorded
 from tests.robustness.fuzz.mutating import mutated

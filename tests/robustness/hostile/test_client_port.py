@@ -11,7 +11,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from tests.kit.raw_clients import (
     CLOSE,
     PING,

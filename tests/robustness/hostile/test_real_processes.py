@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.processes import Ensemble, four_letter, free_ports, wait_until
+from tests.kit.launcher import four_letter, free_ports, wait_until
+from tests.kit.processes import Ensemble
 from tests.kit.raw_clients import (
     PING,
     Raw,

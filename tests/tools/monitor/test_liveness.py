@@ -8,7 +8,7 @@ import trio
 from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from tests.tools.monitor.test_status import LOOKING, NEWER, conf, leading, serving
 from trioquorum import cli
 from trioquorum.cli import monitor

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from tests.kit.processes import Ensemble, free_ports
+from tests.kit.launcher import free_ports
+from tests.kit.processes import Ensemble
 from trioquorum import cli
 
 MANIFEST = Path(__file__).parents[3] / "ops/container/kubernetes.yaml"
@@ -38,12 +39,12 @@ def test_readiness_probe_allows_rolling_update(tmp_path):
     with Ensemble(tmp_path, extra='four_letter_words = ["srvr", "mntr", "ruok"]') as ensemble:
         for i in ensemble.ids:
             start(i)
-        ensemble.wait_serving(SERVING_S)
+        ensemble.wait_serving(timeout_s=SERVING_S)
         for updated in (ensemble.followers()[0], ensemble.leader()):
             ensemble.stop(updated)
             assert not ready(updated)
-            ensemble.wait_serving(SERVING_S)
+            ensemble.wait_serving(timeout_s=SERVING_S)
             assert [i for i in ensemble.ids if ready(i)] == sorted({1, 2, 3} - {updated})
             start(updated)
-            ensemble.wait_serving(SERVING_S)
+            ensemble.wait_serving(timeout_s=SERVING_S)
         assert all(map(ready, ensemble.ids))

@@ -7,8 +7,8 @@ import trustme
 from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority, peer_tls
+from tests.kit.launcher import wait_until
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import wait_until
 from tests.server.test_organisation_tls import negotiate, openssl
 from tests.server.test_tls import serving
 from trioquorum import cli

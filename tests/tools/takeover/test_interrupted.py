@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.launcher import four_letter
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.processes import four_letter
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 

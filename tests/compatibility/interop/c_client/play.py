@@ -5,8 +5,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from tests.kit.launcher import Kind
 from tests.kit.transcripts import Normal
-from tests.kit.zookeepers import Kind, ThreeZookeepers
+from tests.kit.zookeepers import ThreeZookeepers
 
 RECORDED: Final = Path(__file__).with_name("recorded.txt")
 """The program's output against Apache ZooKeeper."""

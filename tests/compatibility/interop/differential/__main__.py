@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from tests.compatibility.interop.differential.running import LENGTH, Pair, drawn, shrunk
-from tests.compatibility.interop.differential.servers import missing
+from tests.kit.launcher import java_missing
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
@@ -29,7 +29,7 @@ def main(
     A difference that disappears when the sequence is rerun is due to timing, such as when a peer learns that a session
     has ended. It is printed but does not count.
     """
-    reason = missing()
+    reason = java_missing()
     if reason is not None:
         print(reason, file=sys.stderr)
         raise typer.Exit(2)

@@ -11,9 +11,10 @@ import msgspec
 
 from tests.compatibility.interop.differential.deviations import afterwards, meant
 from tests.compatibility.interop.differential.drawing import Drawing
-from tests.compatibility.interop.differential.servers import Java, Java310, Servers, Trioquorum
+from tests.compatibility.interop.differential.servers import Servers
 from tests.compatibility.interop.differential.side import ADMIN, Seen, Side, children_of, cleaning
 from tests.compatibility.interop.differential.steps import SET_WATCHES, Leave, Request, Say, Step
+from tests.kit.launcher import Kind
 from trioquorum.errors import Code
 from trioquorum.wire.records import Op, PathRequest, PathWatchRequest
 
@@ -35,12 +36,11 @@ class Difference(msgspec.Struct):
 class Pair:
     """Both servers. ``excused`` counts the rules by which answers were allowed to differ."""
 
-    def __init__(self, peers: int = 1, java: type[Java] = Java) -> None:
+    def __init__(self, peers: int = 1, java: Kind = "java") -> None:
         self._peers = peers
         self._java = java
         self._stack = ExitStack()
         self._sides: tuple[Side, Side] | None = None
-        self._servers: tuple[Servers, Servers] | None = None
         self.excused = Counter[str]()
         self.requests = 0
 
@@ -51,16 +51,15 @@ class Pair:
         self._stop()
 
     def _stop(self) -> None:
-        self._sides = self._servers = None
+        self._sides = None
         self._stack.close()
 
     def _start(self) -> tuple[Side, Side]:
         """Start new servers if none are running, for example because the previous ones diverged."""
         if self._sides is None:
             scratch = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="trioquorum-differ-")))
-            java = self._stack.enter_context(self._java(scratch / "java", self._peers))
-            ours = self._stack.enter_context(Trioquorum(scratch / "ours", self._peers))
-            self._servers = java, ours
+            java = self._stack.enter_context(Servers(self._java, scratch / "java", self._peers)).start()
+            ours = self._stack.enter_context(Servers("ours", scratch / "ours", self._peers)).start()
             self._sides = Side(java.leader_last()), Side(ours.leader_last())
             for side in self._sides:
                 self._stack.callback(side.close)
@@ -128,7 +127,11 @@ class Pair:
 
     def _drop_unauthorized_events(self, step: Step, java: dict[str, Seen], ours: dict[str, Seen]) -> None:
         """Remove the events that ZooKeeper 3.8 sends after setWatches for znodes that the client may not read."""
-        if self._java is Java310 or not isinstance(step, Say) or all(it.op not in SET_WATCHES for it in step.requests):
+        if (
+            self._java == "java-3.10"
+            or not isinstance(step, Say)
+            or all(it.op not in SET_WATCHES for it in step.requests)
+        ):
             return
         client = str(step.slot)
         for event in [it for it in java.get(client, []) if it[0] == "event"]:

@@ -7,16 +7,15 @@ import pytest
 
 from tests.compatibility.interop.differential.deviations import filter_for_3_10
 from tests.compatibility.interop.differential.running import Pair, drawn
-from tests.compatibility.interop.differential.servers import Java310, missing
 from tests.compatibility.interop.differential.steps import Step
+from tests.kit.launcher import java_3_10_missing, java_missing
 from tests.kit.samples import sample
-from tests.kit.zookeepers import java_3_10_missing
 
 pytestmark = [
     pytest.mark.realtime,
     pytest.mark.interop,
     pytest.mark.slow,
-    pytest.mark.skipif(missing() is not None, reason=str(missing())),
+    pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),
 ]
 
 
@@ -54,7 +53,7 @@ def test_ensemble_responses_match_zookeeper(ensembles: Pair) -> None:
 @pytest.mark.skipif(java_3_10_missing() is not None, reason=str(java_3_10_missing()))
 @pytest.mark.parametrize(("peers", "batch"), sample(product((1, 3), range(10)), long=[(1, 0)]))
 def test_responses_match_zookeeper_3_10(peers: int, batch: int) -> None:
-    with Pair(peers, Java310) as pair:
+    with Pair(peers, "java-3.10") as pair:
         for seed in range(6 * batch, 6 * batch + 6):
             difference = differs(pair, filter_for_3_10(drawn(seed, peers)))
             assert difference is None, f"seed {seed}: {difference}"

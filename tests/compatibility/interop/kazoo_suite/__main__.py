@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 
 from tests.compatibility.interop.kazoo_suite.run import FOR_EVERY_RUN, NOT_FOR_EVERY_RUN, REFEREE, judge, run
-from tests.kit.zookeepers import java_missing
+from tests.kit.launcher import java_missing
 
 
 def main() -> None:

@@ -12,61 +12,40 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from tests.compatibility.interop.kazoo_suite.certificates import certificates
-from tests.kit.processes import free_ports
-from tests.kit.zookeepers import Kind, Zookeeper
+from tests.kit.launcher import Kind, Zookeeper, port_tables
 
 KIND: Final = "SUITE_KIND"
 TLS: Final = "SUITE_TLS"
 """If set in the environment, every client connects over TLS."""
 _NETTY: Final = "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory"
-_PER_SERVER: Final = 4
 
 
-class Server:
+class Server(Zookeeper):
     """One peer, with the attributes and methods that kazoo's tests use."""
 
-    def __init__(self, number: int, server: Zookeeper, secure_port: int) -> None:
-        self.number = number
-        self._server = server
-        self._secure_port = secure_port
+    def __init__(self, *arguments: Any, secure_port: int, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.client_port = secure_port if os.environ.get(TLS) else self.port
+        self.address = f"127.0.0.1:{self.client_port}"
+        self.secure_address = f"127.0.0.1:{secure_port}"
 
     @property
     def running(self) -> bool:
-        return self._server.process is not None
-
-    @property
-    def client_port(self) -> int:
-        return self._secure_port if os.environ.get(TLS) else self._server.port
-
-    @property
-    def address(self) -> str:
-        return f"127.0.0.1:{self.client_port}"
-
-    @property
-    def secure_address(self) -> str:
-        return f"127.0.0.1:{self._secure_port}"
+        return self.process is not None
 
     def run(self) -> None:
         if not self.running:
-            self._server.start()
-
-    def stop(self) -> None:
-        self._server.stop()
+            self.start()
 
     def destroy(self) -> None:
         """Stop the server and wipe its data."""
-        self._server.stop()
-        self._server.wipe()
+        self.stop()
+        self.wipe()
 
     reset = destroy
 
-    def wait_serving(self) -> None:
-        self._server.wait_serving()
-
     def get_logs(self, num_lines: int = 100) -> list[str]:
-        if not self._server.log.exists():
-            return []
-        return self._server.log.read_text(errors="replace").splitlines()[-num_lines:]
+        return self.output().splitlines()[-num_lines:] if self.log.exists() else []
 
 
 class ZookeeperCluster:
@@ -93,21 +72,19 @@ class ZookeeperCluster:
         properties |= {"readonlymode.enabled": "true", "znode.container.checkIntervalMs": "1000"}
         properties["zookeeper.authProvider.1"] = "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
         ids = range(1, size + 1)
-        ports = free_ports(_PER_SERVER * size)
-        client, secure, quorum, election = (ports[i * size : (i + 1) * size] for i in range(_PER_SERVER))
+        client, secure, quorum, election = port_tables(ids, 4)
         lines = ["tickTime=2000", "initLimit=4", "syncLimit=2", "maxClientCnxns=0", _NETTY, *configuration_entries]
         lines += self._certificates.write(self._folder)
         if os.environ.get(TLS):
             lines.append("ssl.clientAuth=none")  # A shared x509 identity would defeat the tests of `auth` ACLs.
         for i in ids:
             role = "observer" if 0 <= observer_start_id <= i else "participant"
-            lines.append(f"server.{i}=127.0.0.1:{quorum[i - 1]}:{election[i - 1]}:{role}")
+            lines.append(f"server.{i}=127.0.0.1:{quorum[i]}:{election[i]}:{role}")
         self._servers = []
         for i in ids:
-            folder = self._folder / f"peer{i}"
-            own = [*lines, f"secureClientPort={secure[i - 1]}", "secureClientPortAddress=127.0.0.1"]
-            server = Zookeeper(kind, folder, client[i - 1], own, my_id=i, properties=properties)
-            self._servers.append(Server(i, server, secure[i - 1]))
+            own = [*lines, f"secureClientPort={secure[i]}", "secureClientPortAddress=127.0.0.1"]
+            options = {"my_id": i, "properties": properties, "secure_port": secure[i]}
+            self._servers.append(Server(kind, self._folder / f"peer{i}", client[i], own, **options))
 
     def __getitem__(self, index: int) -> Server:
         return self._servers[index]
@@ -125,13 +102,11 @@ class ZookeeperCluster:
         for server in self._servers:
             server.stop()
 
-    def reset(self) -> None:
-        for server in self._servers:
-            server.reset()
-
     def terminate(self) -> None:
         for server in self._servers:
             server.destroy()
+
+    reset = terminate
 
     def get_logs(self) -> list[str]:
         return [line for server in self._servers for line in server.get_logs()]

@@ -14,7 +14,7 @@ import kazoo
 
 from tests.compatibility.interop.kazoo_suite.cluster import KIND, TLS
 from tests.compatibility.interop.kazoo_suite.plugin import OUTCOMES
-from tests.kit.zookeepers import Kind
+from tests.kit.launcher import Kind
 
 REFEREE: Final = Path(__file__).with_name("referee.txt")
 """The outcomes against Apache ZooKeeper: one line per test, with the outcome and the test's name."""

@@ -5,7 +5,7 @@ from typing import Final, Self
 
 from tests.compatibility.interop.namespaces.network import CLIENT_PORT, Network, run
 from tests.compatibility.interop.namespaces.peers import Peers
-from tests.kit.zookeepers import SERVER, java_command
+from tests.kit.launcher import SERVER, java_command, write_zoo_cfg
 
 TICK_TIME_MS: Final = 500
 INIT_LIMIT_TICKS: Final = 10
@@ -26,8 +26,9 @@ class AlikePeers(Peers):
         for i in ids:
             self._data_dir(i).mkdir()
             if java:
-                (self._data_dir(i) / "myid").write_text(f"{i}\n")
-            self.config(i).write_text(self._zoo_cfg(i) if java else self._peers_toml())
+                write_zoo_cfg(self.config(i), self._data_dir(i), self._zoo_cfg(), i)
+            else:
+                self.config(i).write_text(self._peers_toml())
 
     def __enter__(self) -> Self:
         run("gcc", "-shared", "-fPIC", "-o", str(self._library), str(Path(__file__).with_name("held_flushes.c")))
@@ -44,12 +45,10 @@ class AlikePeers(Peers):
         """Return the path of the file that blocks the peer's flushes while it exists."""
         return self._folder / f"hangs{i}"
 
-    def _zoo_cfg(self, i: int) -> str:
-        members = "".join(f"server.{j}={self._network.address(j)}:2888:3888;{CLIENT_PORT}\n" for j in self.ids)
-        return (
-            f"dataDir={self._data_dir(i)}\nadmin.enableServer=false\n"
-            f"tickTime={TICK_TIME_MS}\ninitLimit={INIT_LIMIT_TICKS}\nsyncLimit={SYNC_LIMIT_TICKS}\n{members}"
-        )
+    def _zoo_cfg(self) -> list[str]:
+        members = (f"server.{i}={self._network.address(i)}:2888:3888;{CLIENT_PORT}" for i in self.ids)
+        times = (f"tickTime={TICK_TIME_MS}", f"initLimit={INIT_LIMIT_TICKS}", f"syncLimit={SYNC_LIMIT_TICKS}")
+        return ["admin.enableServer=false", *times, *members]
 
     def _peers_toml(self) -> str:
         tables = (f'{self._table(i)}admin = "http://{self._network.address(i)}:{ADMIN_PORT}"\n' for i in self.ids)

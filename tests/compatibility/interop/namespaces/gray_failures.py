@@ -16,7 +16,7 @@ import typer
 from tests.compatibility.interop.namespaces import network, virtual
 from tests.compatibility.interop.namespaces.slow_links import TUN
 from tests.compatibility.interop.namespaces.write_pauses import CASES, Patient, measure
-from tests.kit.zookeepers import java_missing
+from tests.kit.launcher import java_missing
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 

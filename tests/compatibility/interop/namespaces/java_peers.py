@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tests.compatibility.interop.namespaces.network import CLIENT_PORT, Network
 from tests.compatibility.interop.namespaces.peers import TICK_TIME_MS, Peers
-from tests.kit.zookeepers import SERVER, java_command
+from tests.kit.launcher import SERVER, java_command, write_zoo_cfg
 
 PROPERTIES: Final = {"zookeeper.snapCount": "1000", "zookeeper.commitLogCount": "100", "zookeeper.preAllocSize": "8"}
 
@@ -22,16 +22,12 @@ class MixedPeers(Peers):
         super().__init__(folder, network, ids)
         assert self.small not in java
         self._java = java
-        members = "".join(f"server.{i}={network.address(i)}:2888:3888;{CLIENT_PORT}\n" for i in ids)
+        lines = [f"tickTime={TICK_TIME_MS}", "initLimit=10", "syncLimit=5", "maxClientCnxns=0"]
+        lines += ["admin.enableServer=false", "4lw.commands.whitelist=*"]
+        lines += [f"server.{i}={network.address(i)}:2888:3888;{CLIENT_PORT}" for i in ids]
         for i in java:
-            data, own = self._data_dir(i), folder / f"java{i}"
-            for made in (data, own):
-                made.mkdir()
-            (data / "myid").write_text(f"{i}\n")
-            (own / "zoo.cfg").write_text(
-                f"dataDir={data}\ntickTime={TICK_TIME_MS}\ninitLimit=10\nsyncLimit=5\nmaxClientCnxns=0\n"
-                f"admin.enableServer=false\n4lw.commands.whitelist=*\n{members}"
-            )
+            (folder / f"java{i}").mkdir()
+            write_zoo_cfg(folder / f"java{i}/zoo.cfg", self._data_dir(i), lines, i)
 
     def _program(self, i: int) -> list[str]:
         if i not in self._java:

@@ -1,11 +1,7 @@
 """Real ``trioquorum serve`` processes, each in a namespace of its own; one of them keeps its data on a small disk."""
 
 import contextlib
-import json
-import re
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, Self
@@ -13,6 +9,7 @@ from typing import Any, Final, Self
 import trio
 
 from tests.compatibility.interop.namespaces.network import CLIENT_PORT, Network, run
+from tests.kit.launcher import Server, peer_table, serve_command, srvr_field
 
 TICK_TIME_MS: Final = 250
 SYNC_LIMIT_S: Final = 5 * TICK_TIME_MS / 1000
@@ -31,7 +28,7 @@ class Peers:
     def __init__(self, folder: Path, network: Network, ids: list[int]) -> None:
         self.ids = ids
         self.small = ids[-1]
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._servers = {i: Server(folder / f"peer{i}.log", CLIENT_PORT) for i in ids}
         self._ended: list[tuple[int, int]] = []
         self._folder = folder
         self._network = network
@@ -43,9 +40,8 @@ class Peers:
 
     def _table(self, i: int) -> str:
         host = self._network.address(i)
-        return (
-            f"\n[[peer]]\nid = {i}\n"
-            f'quorum = "tcp://{host}:2888"\nelection = "tcp://{host}:3888"\nclient = "tcp://{host}:{CLIENT_PORT}"\n'
+        return peer_table(
+            i, quorum=f"tcp://{host}:2888", election=f"tcp://{host}:3888", client=f"tcp://{host}:{CLIENT_PORT}"
         )
 
     def __enter__(self) -> Self:
@@ -68,18 +64,11 @@ class Peers:
 
     def log(self, i: int) -> Path:
         """Return the path of a peer's log output, which spans all its restarts."""
-        return self._folder / f"peer{i}.log"
+        return self._servers[i].log
 
     def events(self, i: int, *names: str) -> Iterator[dict[str, Any]]:
         """Yield the named events from a peer's log, oldest first."""
-        with self.log(i).open(errors="replace") as lines:
-            for line in lines:
-                # A line that a kill cut off is followed by the next life's first one.
-                if line.startswith("{") and line.endswith("}\n") and any(f'"{name}"' in line for name in names):
-                    with contextlib.suppress(ValueError):
-                        event = json.loads(line)
-                        if event.get("event") in names:
-                            yield event
+        return self._servers[i].events(*names)
 
     # Power
 
@@ -90,21 +79,16 @@ class Peers:
                 continue
             # The kernel kills it with us, so that not even a killed test leaves it behind.
             command = ["ip", "netns", "exec", self._network.namespace(i), "setpriv", "--pdeathsig", "KILL"]
-            command += self._program(i)
-            with self.log(i).open("ab") as log:
-                self._processes[i] = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+            self._servers[i].launch([*command, *self._program(i)])
 
     def _program(self, i: int) -> list[str]:
-        command = [sys.executable, "-m", "trioquorum", "serve", "--id", str(i), "--peers", str(self._config(i))]
-        return [*command, "--data-dir", str(self._data_dir(i)), "--log-json"]
+        return serve_command("--id", i, "--peers", self._config(i), "--data-dir", self._data_dir(i), "--log-json")
 
     def kill(self, *ids: int) -> None:
         """Send SIGKILL to those of ``ids`` that are running."""
         for i in ids:
             if self.runs(i):
-                process = self._processes.pop(i)
-                process.kill()
-                process.wait()
+                self._servers[i].kill()
 
     def pause(self, *ids: int) -> None:
         """Send SIGSTOP to those of ``ids`` that are running."""
@@ -117,15 +101,15 @@ class Peers:
     def _signal(self, number: signal.Signals, ids: tuple[int, ...]) -> None:
         for i in ids:
             if self.runs(i):
-                self._processes[i].send_signal(number)
+                self._servers[i].signal(number, wait=False)  # Waiting would also stall the clients.
 
     def runs(self, i: int) -> bool:
         """Return whether the process of peer ``i`` is running."""
-        process = self._processes.get(i)
-        if process is not None and (code := process.poll()) is not None:
+        server = self._servers[i]
+        if server.process is not None and (code := server.process.poll()) is not None:
             self._ended.append((i, code))
-            del self._processes[i]
-        return i in self._processes
+            server.kill()
+        return server.process is not None
 
     def take_ended(self) -> list[tuple[int, int]]:
         """Return the peers that exited on their own since the last call, with their exit codes."""
@@ -136,7 +120,7 @@ class Peers:
 
     def last_words(self, i: int) -> str:
         """Return the tail of a peer's log."""
-        return self.log(i).read_text(errors="replace")[-3000:]
+        return self._servers[i].output()[-3000:]
 
     # The small disk
 
@@ -159,11 +143,11 @@ class Peers:
 
     async def modes(self) -> dict[int, str | None]:
         """Return each peer's mode from ``srvr``, or None for a peer that is not serving or does not respond."""
-        return {i: _said("Mode", answer) for i, answer in (await self._ask("srvr")).items()}
+        return {i: srvr_field(answer, "Mode") for i, answer in (await self._ask("srvr")).items()}
 
     async def zxids(self) -> set[str | None]:
         """Return the set of the peers' last zxids, with None for a peer that reports none."""
-        return {_said("Zxid", answer) for answer in (await self._ask("srvr")).values()}
+        return {srvr_field(answer, "Zxid") for answer in (await self._ask("srvr")).values()}
 
     async def _ask(self, word: str) -> dict[int, str]:
         answers: dict[int, str] = {}
@@ -195,8 +179,3 @@ snap_count = 1000
 committed_log_txns_max = 100
 connections_per_ip_max = 0
 """
-
-
-def _said(key: str, answer: str) -> str | None:
-    found = re.search(rf"^{key}: (.*)$", answer, re.MULTILINE)
-    return found[1] if found else None

@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compatibility.interop.node_client.play import RECORDED, ensemble, missing, play
-from tests.kit.zookeepers import java_missing
+from tests.kit.launcher import java_missing
 
 
 def main() -> None:

@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compatibility.interop.zkcli.play import SCRIPTS, ensemble, play
-from tests.kit.zookeepers import java_missing
+from tests.kit.launcher import java_missing
 
 
 def main() -> None:

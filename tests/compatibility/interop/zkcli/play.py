@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Final
 
 from tests.compatibility.interop.zkcli.session import Session
+from tests.kit.launcher import Kind
 from tests.kit.transcripts import Normal, read_blocks
-from tests.kit.zookeepers import Kind, ThreeZookeepers
+from tests.kit.zookeepers import ThreeZookeepers
 
 SCRIPTS: Final = sorted(Path(__file__).parent.glob("*.txt"))
 PROMPT: Final = "zk> "

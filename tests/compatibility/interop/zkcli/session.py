@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from tests.kit.zookeepers import java_command
+from tests.kit.launcher import java_command
 
 _MAIN: Final = "org.apache.zookeeper.ZooKeeperMain"
 _QUIET: Final = "log4j.rootLogger=OFF\n"
