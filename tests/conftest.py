@@ -11,6 +11,7 @@ pytest_plugins = [
     "tests.kit.plugins.skips",
     "tests.kit.plugins.nightly",
     "tests.kit.plugins.large_files",
+    "tests.kit.plugins.durations",
 ]
 
 LONG = ("tests/browser/", "tests/compatibility/interop/", "tests/project/bench/")

@@ -314,7 +314,7 @@ def server():
         yield zookeeper, operator
 
 
-@pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), quick=["lock", "put"]))
+@pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), quick=["lock", "put"], long=6))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_lost_reply_at_each_request(backend, name, server, request, monkeypatch):
     monkeypatch.setattr("trioquorum.client.dialer.RECONNECT_DELAY_MS_MIN", 0)

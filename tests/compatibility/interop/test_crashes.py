@@ -54,7 +54,7 @@ def restart(ensemble: Ensemble, load: Load, i: int) -> None:
         ensemble.wait_serving()
 
 
-@pytest.mark.parametrize("kills", [8, pytest.param(20, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("kills", [4, pytest.param(20, marks=pytest.mark.nightly)])
 def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble, kills: int) -> None:
     rng = random.Random(20)
     fresh.start().wait_serving()

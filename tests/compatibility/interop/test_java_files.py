@@ -212,7 +212,7 @@ WORKLOADS: list[Callable[[Scene], None]] = [
 ]
 
 
-@pytest.mark.parametrize("workload", sample(WORKLOADS, long=4), ids=lambda workload: workload.__name__)
+@pytest.mark.parametrize("workload", sample(WORKLOADS, long=2), ids=lambda workload: workload.__name__)
 def test_java_loads_files_of_killed_server(
     workload: Callable[[Scene], None], standalone: Zookeeper, tmp_path: Path
 ) -> None:

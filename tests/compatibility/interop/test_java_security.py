@@ -1,5 +1,6 @@
 """TLS and SASL between trioquorum and ZooKeeper peers: enabled from the start, and enabled in a live ensemble."""
 
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.launcher import Kind, java_missing
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
+from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
@@ -18,9 +20,11 @@ ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 SASL = ["quorum.auth.enableSasl=true", "quorum.auth.learnerRequireSasl=true", "quorum.auth.serverRequireSasl=true"]
 
 
-@pytest.mark.parametrize("other", [pytest.param("ours", id="alone"), pytest.param("java", id="with java")])
-@pytest.mark.parametrize("protections", [("tls",), ("sasl",), ("tls", "sasl")], ids="+".join)
-def test_secured_mixed_ensemble_follows_and_leads(tmp_path: Path, protections: tuple[str, ...], other: Kind) -> None:
+@pytest.mark.parametrize(
+    ("protections", "other"),
+    sample(product(("tls", "sasl", "tls+sasl"), ("ours", "java")), long=[("tls+sasl", "ours"), ("tls+sasl", "java")]),
+)
+def test_secured_mixed_ensemble_follows_and_leads(tmp_path: Path, protections: str, other: Kind) -> None:
     if other == "java" and java_missing():
         pytest.skip(str(java_missing()))
     lines = ["fips-mode=false"]  # Later versions of Java refuse DIGEST-MD5 otherwise.

@@ -15,6 +15,7 @@ from tests.compatibility.interop.upstream_suite.results import (
     count,
 )
 from tests.compatibility.interop.upstream_suite.running import run_suite
+from tests.kit.samples import sample
 
 QUICK = {
     "StatTest": ALL_METHODS,
@@ -29,10 +30,10 @@ QUICK = {
 @pytest.mark.skipif(
     not building.is_installed(), reason="run python -m tests.compatibility.interop.upstream_suite --install"
 )
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", sample(QUICK, long=["StatTest", "TestTransactionsNew"]))
 async def test_upstream_class_passes(name, tmp_path):
     selected = {CLASSES[name]: QUICK[name]}
-    tally = await run_suite(selected, tmp_path, retries=0)
+    tally = await run_suite(selected, tmp_path)
     assert tally.passed, tally.summary()
     assert not tally.failed + tally.failed_with_referee, tally.summary()
     log = tmp_path / OURS / f"{CLASSES[name]}.log"

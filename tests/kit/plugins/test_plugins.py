@@ -175,6 +175,28 @@ def test_slices_share_each_function_equally_and_ignore_other_functions():
     assert select_slice(["test_0", *reversed(ids)], 3, 14) - {"test_0"} == slices[2]
 
 
+TIMED = """
+import time, pytest
+
+@pytest.fixture
+def prepared():
+    time.sleep(0.2)
+
+def test_passes(prepared): pass
+
+def test_fails(): assert False
+"""
+
+
+@pytest.mark.slow
+def test_each_test_has_one_duration_that_includes_its_fixtures(run, tmp_path, monkeypatch):
+    monkeypatch.setenv("TRIOQUORUM_DURATIONS", str(file := tmp_path / "durations"))
+    run(TIMED, "-p", "tests.kit.plugins.durations", "-n1")
+    rows = sorted(line.split("\t")[::-1] for line in file.read_text().splitlines())
+    assert [name for name, _ in rows] == ["test_it.py::test_fails", "test_it.py::test_passes"]
+    assert float(rows[1][1]) >= 0.2
+
+
 FILES = """
 import pytest
 

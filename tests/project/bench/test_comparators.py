@@ -148,7 +148,7 @@ def _version(port: int, key: str) -> int:
 
 
 @needs_compiler
-@pytest.mark.slow
+@pytest.mark.nightly
 @needs_etcd
 def test_etcd_cluster_benchmark_runs(tmp_path: Path) -> None:
     workloads = {
@@ -195,7 +195,7 @@ needs_syncobj = pytest.mark.skipif(syncobj.why_missing() is not None, reason=syn
 
 
 @needs_syncobj
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mix", [{"set": 1}, {"create": 1}], ids=str)
 def test_pysyncobj_benchmark_runs(mix: dict[str, int], tmp_path: Path) -> None:
     workload = Workload(mix=mix, clients=4, depth=8, seconds=1.0)

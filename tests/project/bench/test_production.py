@@ -13,7 +13,7 @@ from bench.results import Lines
 pytestmark = pytest.mark.realtime
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_every_workload_runs_over_tls_and_no_session_expires_in_the_storm(tmp_path, monkeypatch):
     monkeypatch.setattr(workloads, "HERD_WATCHERS", 20)
     monkeypatch.setattr(workloads, "CLIENTS", 8)

@@ -1,27 +1,118 @@
-"""``ops/nightly`` resumes where it stopped."""
+"""``ops/nightly`` covers everything over its rotation, retries nothing, and resumes where it stopped."""
 
+import re
 import subprocess
-from pathlib import Path
+import sys
+from datetime import date, timedelta
 
-OPS = Path(__file__).parents[3] / "ops"
+import pytest
+import trio
 
-STEPS = """
-. "$0"
-resumable_step results one sh -c 'echo one >>ran'
-resumable_step results two sh -c 'echo two >>ran; test -e fixed'
-resumable_step results "one more" sh -c 'echo more >>ran; test -e resumed || kill $PPID'
-finish
-"""
+from ops.ci.campaigns import CAMPAIGNS, DAYS, ROOT, Night, Step
+from ops.ci.nightly import Runner
+from tests.compatibility.interop.containers.__main__ import STAGES
+from tests.compatibility.interop.upstream_suite.__main__ import select_slice
+from tests.compatibility.interop.upstream_suite.results import CLASSES
+
+FIRST = date(2027, 12, 25)
+"""The rotation that begins here crosses the end of a month and of a year."""
+
+ROTATION = [Night(FIRST + timedelta(days)) for days in range(DAYS)]
 
 
-def test_second_run_repeats_only_failed_and_interrupted_steps(tmp_path):
-    def run():
-        (tmp_path / "ran").unlink(missing_ok=True)
-        done = subprocess.run(["sh", "-eu", "-c", STEPS, OPS / "steps.sh"], cwd=tmp_path, check=False)
-        return done.returncode, (tmp_path / "ran").read_text().split()
+def commands(campaign, *nights):
+    return [step.command for night in nights for step in CAMPAIGNS[campaign](night)]
 
-    assert run() == (-15, ["one", "two", "more"])
-    (tmp_path / "resumed").touch()
-    assert run() == (1, ["two", "more"])
-    (tmp_path / "fixed").touch()
-    assert run() == (0, ["two"])
+
+@pytest.mark.parametrize("campaign", CAMPAIGNS)
+def test_every_night_runs_every_campaign_without_retries(campaign):
+    for night in (*ROTATION, Night(FIRST, full=True)):
+        steps = list(CAMPAIGNS[campaign](night))
+        assert len({step.name for step in steps}) == len(steps) > 0
+        assert [step for step in steps if re.search("--again|--retries", step.command)] == []
+
+
+@pytest.mark.parametrize("nights", [ROTATION, [Night(FIRST, full=True)]], ids=["rotation", "all"])
+def test_every_slice_file_and_stage_is_covered(nights):
+    for campaign in ("tests", "upstream", "zookeeper-3.10", "newest"):
+        slices = {re.search(r"--slice.(\d+)/(\d+)", command).groups() for command in commands(campaign, *nights)}
+        (count,) = {count for _, count in slices}
+        assert sorted(int(number) for number, _ in slices) == list(range(1, int(count) + 1))
+    assert set(" ".join(commands("containers", *nights)).split()) >= set(STAGES)
+    linted = [word for command in commands("lint", *nights) for word in command.split() if word.endswith(".py")]
+    assert len(linted) == len(set(linted)) > 0
+    generators = [file for file in ROOT.glob("trioquorum/peer/*.py") if "yield" in file.read_text("utf-8")]
+    assert {str(file.relative_to(ROOT)) for file in generators} <= set(linted)
+
+
+def test_upstream_slices_partition_the_classes():
+    slices = [select_slice(f"{number}/{DAYS}") for number in range(1, DAYS + 1)]
+    assert sorted(name for each in slices for name in each) == sorted(CLASSES)
+
+
+def test_no_simulator_seed_runs_twice():
+    def seeds(*nights):
+        ranges = (re.search(r"--seed (\d+) --seeds (\d+)", each).groups() for each in commands("seeds", *nights))
+        return [int(first) + offset for first, count in ranges for offset in range(int(count))]
+
+    assert len(set(seeds(*ROTATION))) == len(seeds(*ROTATION))
+    assert len(set(seeds(Night(FIRST, full=True)))) == 3000
+
+
+def test_full_run_can_be_resumed_on_another_date():
+    for steps in CAMPAIGNS.values():
+        today, tomorrow = ([step.name for step in steps(Night(night.date, full=True))] for night in ROTATION[:2])
+        assert today == tomorrow
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+def test_same_date_gives_the_same_commands():
+    def listed(day):
+        return subprocess.check_output([sys.executable, "-m", "ops.ci.nightly", "--list", f"--date={day}"], cwd=ROOT)
+
+    assert listed("2027-03-01") == listed("2027-03-01") != listed("2027-03-02")
+
+
+@pytest.mark.realtime
+async def test_second_run_repeats_only_the_interrupted_step(tmp_path, capsys):
+    ran, resumed = tmp_path / "ran", tmp_path / "resumed"
+
+    def step(name, script):
+        return Step(name, f"sh -c 'echo {name} >>{ran}; {script}'", realtime=True)
+
+    def table():
+        return re.findall(r"^(\w+) +(\w+) +\d+ s$", capsys.readouterr().out, re.MULTILINE)
+
+    campaigns = {
+        "good": [step("one", "true")],
+        "bad": [step("two", "false")],
+        "long": [step("three", f"test -e {resumed} || exec sleep 600")],
+    }
+    runner = Runner(tmp_path / "results", campaigns)
+    ran.touch()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(runner.run)
+        while "three" not in ran.read_text():  # noqa: ASYNC110  # Only the file shows that the step has started.
+            await trio.sleep(0.05)
+        nursery.cancel_scope.cancel()
+    assert not runner.report()
+    assert table() == [("good", "passed"), ("bad", "failed"), ("long", "unfinished")]
+
+    resumed.touch()
+    runner = Runner(tmp_path / "results", campaigns)
+    await runner.run()
+    assert ran.read_text().split() == ["one", "two", "three", "three"]
+    assert not runner.report()
+    assert table() == [("good", "passed"), ("bad", "failed"), ("long", "passed")]
+    assert Runner(tmp_path / "results", {"good": campaigns["good"]}).report()
+
+
+@pytest.mark.realtime
+async def test_real_time_steps_never_overlap(tmp_path):
+    steps = [
+        Step(str(n), f"sh -c 'mkdir {tmp_path}/busy && sleep 0.1 && rmdir {tmp_path}/busy'", True) for n in range(3)
+    ]
+    runner = Runner(tmp_path / "results", {"servers": steps, "seeds": [Step("one", "true")]})
+    await runner.run()
+    assert runner.report()

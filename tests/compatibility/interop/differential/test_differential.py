@@ -36,7 +36,7 @@ def differs(pair: Pair, steps: list[Step]) -> object:
     return pair.run(steps) and pair.run(steps)
 
 
-@pytest.mark.parametrize("first", range(0, 60, 10))
+@pytest.mark.parametrize("first", sample(range(0, 60, 10), long=2))
 def test_standalone_responses_match_zookeeper(standalone: Pair, first: int) -> None:
     for seed in range(first, first + 10):
         difference = differs(standalone, drawn(seed, 1))

@@ -16,6 +16,7 @@ from tests.compatibility.interop.namespaces.remains import Terms, as_proposed
 from tests.compatibility.interop.namespaces.run import play
 from tests.compatibility.interop.namespaces.workload_context import shut_down
 from tests.compatibility.interop.namespaces.write_pauses import CASES, Patient, longest_pause, measure
+from tests.kit.samples import sample
 from trioquorum.client import connect
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import MultiTxn, SubTxn, Txn, TxnHeader
@@ -101,7 +102,7 @@ def test_longest_pause_handles_window_boundaries() -> None:
     assert longest_pause([], 10, 20) == 10
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", sample(CASES, long=4))
 def test_writes_continue_under_simulated_gray_failure(case: str) -> None:
     outcome = virtual.measure(case, 10.0)
     assert outcome.late_writes > 0

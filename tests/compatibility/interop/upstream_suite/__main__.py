@@ -31,6 +31,14 @@ def select(arguments):
     return selected
 
 
+def select_slice(text):
+    """Return every Nth class for ``K/N``. The slow classes are listed together, so each slice gets a share."""
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count <= len(CLASSES):
+        raise ValueError(text)
+    return list(CLASSES)[number - 1 :: count]
+
+
 def default_directory(selected):
     """Return the directory for this selection and these sources; empty it if it holds a finished run."""
     root, digest = building.HERE.parents[3], hashlib.sha256(repr(selected).encode())
@@ -47,10 +55,12 @@ def main():
     parser.add_argument("classes", nargs="*", metavar="CLASS[#METHOD]", help="default: all of classes.txt")
     parser.add_argument("--install", action="store_true", help="only fetch the jars and compile the harness")
     parser.add_argument("--jobs", type=int, default=2, help="classes at a time")
-    parser.add_argument("--retries", type=int, help="further attempts at a failed test; default 1, and 2 for Curator")
+    parser.add_argument(
+        "--slice", type=select_slice, default=[], metavar="K/N", help="the Kth of N shares of the classes"
+    )
     parser.add_argument("--out", type=Path, help="directory of results and logs; finished classes in it are kept")
     options = parser.parse_args()
-    selected = select(options.classes)
+    selected = select([*options.classes, *options.slice])
     building.install()
     if options.install:
         return 0
@@ -70,7 +80,7 @@ async def run_until_signalled(selected, out, options):
 
     async def run():
         nonlocal tally
-        tally = await run_suite(selected, out, jobs=options.jobs, retries=options.retries)
+        tally = await run_suite(selected, out, jobs=options.jobs)
         nursery.cancel_scope.cancel()
 
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:

@@ -40,9 +40,9 @@ SUPER_USER = "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:D/InIHS
 """The digest of super:test, which ZooKeeper's build sets for all its tests."""
 
 
-async def run_suite(selected, out, *, jobs=1, retries=None):
+async def run_suite(selected, out, *, jobs=1):
     """Run ``selected``, which maps classes to a pattern of methods, and then the failures with the referee."""
-    suite = Suite(out, retries)
+    suite = Suite(out)
     limiter = trio.CapacityLimiter(jobs)
 
     async def compare(name, methods, *, task_status):
@@ -59,11 +59,10 @@ async def run_suite(selected, out, *, jobs=1, retries=None):
 
 
 class Suite:
-    """Writes ``SERVER/CLASS.tsv`` (every attempt at each test) and ``SERVER/CLASS.log`` below ``out``."""
+    """Writes ``SERVER/CLASS.tsv`` (the outcome of each test) and ``SERVER/CLASS.log`` below ``out``."""
 
-    def __init__(self, out, retries):
+    def __init__(self, out):
         self._out = out
-        self._retries = retries
         self._isolation = _isolation()
         self._jars = building.jars()
 
@@ -78,17 +77,11 @@ class Suite:
         final.unlink(missing_ok=True)
         partial.write_text("")
         log.write_text("")
-        began, wanted = time.monotonic(), methods
-        # Curator's own build also repeats a failed test twice, because some of its tests have races.
-        retries = (2 if ".curator." in name else 1) if self._retries is None else self._retries
+        began = time.monotonic()
         problem = f"timeout after {CLASS_TIMEOUT_S} s"
         with trio.move_on_after(CLASS_TIMEOUT_S):
-            for _ in range(1 + retries):
-                code = await self._attempt(server, name, wanted, partial)
-                results = read_results(partial)
-                if code or WHOLE_CLASS in results or not (wanted := failed_methods(name, results)):
-                    break
-            problem = f"exit code {code}" if code else "" if results else "no tests"
+            code = await self._run_methods(server, name, methods, partial)
+            problem = f"exit code {code}" if code else "" if read_results(partial) else "no tests"
         if problem:
             partial.write_text(f"{partial.read_text()}{WHOLE_CLASS}\tfailed\t0\t{problem}\n")
         selection.write_text(methods)
@@ -97,16 +90,16 @@ class Suite:
         counts = ", ".join(f"{outcomes.count(each)} {each}" for each in sorted(set(outcomes), reverse=True))
         print(f"{simple_name(name)} with {server}: {counts} in {time.monotonic() - began:.0f} s", file=sys.stderr)
 
-    async def _attempt(self, server, name, methods, results):
+    async def _run_methods(self, server, name, methods, results):
         """Run each method once, in a new JVM after every test that timed out. Return the last exit code."""
         skipped = {
             key.partition("#")[2]
             for key, reason in EXCLUDED.items()
             if key.startswith(f"{simple_name(name)}#") and "[" not in key and not reason.startswith(INTENDED)
         }
-        earlier, code = len(results.read_text().splitlines()), EXIT_AFTER_TEST_TIMEOUT
+        code = EXIT_AFTER_TEST_TIMEOUT
         while code == EXIT_AFTER_TEST_TIMEOUT:
-            done = {method_of(line.split("\t")[0]) for line in results.read_text().splitlines()[earlier:]}
+            done = {method_of(line.split("\t")[0]) for line in results.read_text().splitlines()}
             code = await self._launch(server, name, results, methods, "|".join(map(re.escape, skipped | done)))
         return code
 

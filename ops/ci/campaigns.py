@@ -1,0 +1,151 @@
+"""The campaigns of ``ops/nightly``: the commands of one day's slice, and those of the full run.
+
+A campaign runs only what CI does not: fresh seeds, larger bounds, and the cases that CI's samples omit. Everything is
+derived from the date, so a run can be repeated. Any ``DAYS`` consecutive dates cover every case.
+"""
+
+import subprocess
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+DAYS = 14
+"""The length of the rotation."""
+
+SEEDS_PER_STEP = 50
+SEEDS_PER_DATE = 3000
+"""Each date has its own range of simulator seeds. A slice runs the start of it, and the full run all of it."""
+
+COMPILED = "ops/packaging/compiled"
+INTEROP = "tests.compatibility.interop"
+PYTEST = "env CI=1 ops/test -q"
+"""With ``CI`` set, a skipped test fails."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """One shell command. Its name is unique within its campaign, and the full run's names do not depend on the date."""
+
+    name: str
+    command: str
+    realtime: bool = False
+    """Whether it runs real servers, which a busy machine can fail. Only one such step runs at a time."""
+
+
+@dataclass(frozen=True)
+class Night:
+    """The date of a run, and whether the run is the full one."""
+
+    date: date
+    full: bool = False
+
+    @property
+    def seed(self) -> int:
+        """The date as a number, such as 20270131."""
+        return int(self.date.strftime("%Y%m%d"))
+
+    def slices(self, count: int = DAYS) -> list[int]:
+        """Return the numbers of the slices to run, from 1 to ``count``."""
+        return list(range(1, count + 1)) if self.full else [self.date.toordinal() % count + 1]
+
+
+def tests(night: Night) -> Iterator[Step]:
+    """The tests that are marked ``nightly``."""
+    for number in night.slices():
+        command = f"{PYTEST} --nightly --randomly-seed={night.seed} --slice={number}/{DAYS}"
+        yield Step(f"real time {number}", f"{command} -m 'nightly and realtime'", realtime=True)
+        yield Step(f"simulated {number}", f"{command} -m 'nightly and not realtime'")
+
+
+def schedules(night: Night) -> Iterator[Step]:
+    """The mock-clock tests under a fresh scheduler seed, and the property tests with fresh examples."""
+    for number in range(1, 21 if night.full else 2):
+        seed = 100 * night.seed + number
+        fresh = f"--randomly-seed={seed} --hypothesis-profile=fresh --hypothesis-seed={seed}"
+        yield Step(str(number), f"{PYTEST} {fresh} -m '(mock_clock and not long) or hypothesis'")
+
+
+def mutation(night: Night) -> Iterator[Step]:
+    """Generated bugs, which the simulator or the tests have to find."""
+    checks = "tests/zab tests/tree tests/storage tests/pipeline tests/peer"
+    size = "--bugs 60 --found-min 85" if night.full else f"--bugs 30 --budget 10 --found-min 65 --checks {checks}"
+    yield Step("bugs", f"python -m tests.simulator.mutate --sample {night.seed} {size}")
+
+
+def instructions(_night: Night) -> Iterator[Step]:
+    """The instructions per request, compared with the recorded counts."""
+    yield Step("counts", "python -m bench instructions --check")
+
+
+def seeds(night: Night) -> Iterator[Step]:
+    """Fresh seeds of the simulator, on the compiled build."""
+    for offset in range(0, SEEDS_PER_DATE if night.full else 3 * SEEDS_PER_STEP, SEEDS_PER_STEP):
+        options = f"--seed {night.date.toordinal() * SEEDS_PER_DATE + offset} --seeds {SEEDS_PER_STEP} --jobs 1"
+        yield Step(f"from {offset}", f"{COMPILED} python -m trioquorum simulate {options}")
+
+
+def lint(night: Night) -> Iterator[Step]:
+    """The two slow rules of flake8-async."""
+    search = ["git", "grep", "-l", "-e", "yield", "-e", "create_task", "--", "*.py"]
+    files = subprocess.check_output(search, cwd=ROOT, text=True).split()
+    for number in night.slices():
+        yield Step(str(number), f"flake8-async --enable=ASYNC101,ASYNC300 {' '.join(files[number - 1 :: DAYS])}")
+
+
+def newest(night: Night) -> Iterator[Step]:
+    """The slow tests on the newest Python. CI runs the quick ones there."""
+    for number in night.slices(2):
+        options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'slow and not long' --slice={number}/2"
+        yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
+
+
+def upstream(night: Night) -> Iterator[Step]:
+    """ZooKeeper's and Curator's own tests."""
+    for number in night.slices():
+        command = f"{COMPILED} python -m {INTEROP}.upstream_suite --jobs 3 --slice {number}/{DAYS}"
+        yield Step(str(number), command, realtime=True)
+
+
+def zookeeper_3_10(night: Night) -> Iterator[Step]:
+    """The mixed ensembles' roles and security, with ZooKeeper 3.10 in place of Debian's package."""
+    files = "tests/compatibility/interop/test_java_roles.py tests/compatibility/interop/test_java_security.py"
+    for number in night.slices(2):
+        command = f"{PYTEST} --nightly --randomly-seed={night.seed} --slice={number}/2 {files}"
+        yield Step(str(number), f'env ZOOKEEPER_JARS="$PWD/build/zookeeper-3.10" {command}', realtime=True)
+
+
+def soak(night: Night) -> Iterator[Step]:
+    """Real processes under partitions and kills."""
+    for module, option, daily, full in (
+        ("namespaces", "--minutes", 2, 30),
+        ("crash_points", "--kills", 15, 200),
+        ("java_kills", "--rounds", 2, 20),
+    ):
+        command = f"python -m {INTEROP}.{module} {option} {full if night.full else daily} --seed {night.seed}"
+        yield Step(module, command, realtime=True)
+
+
+def containers(night: Night) -> Iterator[Step]:
+    """The shipped deployments. A slice builds the images and runs one deployment."""
+    deployments = ("compose", "programs api-server", "compose-app", "programs kubelet", "systemd")
+    stages = " ".join(deployments[number - 1] for number in night.slices(len(deployments)))
+    yield Step("stages", f"python -m {INTEROP}.containers --install images {stages}", realtime=True)
+
+
+CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
+    "tests": tests,
+    "schedules": schedules,
+    "mutation": mutation,
+    "instructions": instructions,
+    "seeds": seeds,
+    "lint": lint,
+    "upstream": upstream,
+    "containers": containers,
+    "soak": soak,
+    "zookeeper-3.10": zookeeper_3_10,
+    "newest": newest,
+}
+"""In the order in which they start: long steps come first, so that both cores finish at about the same time."""
