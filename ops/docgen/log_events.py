@@ -21,7 +21,7 @@ A server logs one line per event to stderr. `--log-level` sets the lowest level 
 `timestamp`, `level`, `event` (its name) and `server` (the peer's id). The fields `session` and `*zxid` are hexadecimal.
 
 Three kinds of lines are plain messages instead of events: warnings about the configuration at startup, an admin or
-metrics port that cannot be opened, and the line that begins with `ready`. The [runbook](../runbook.md#by-symptom) says
+metrics port that cannot be opened, and the line that begins with `ready`. The [runbook](../runbook.md) says
 what to do about errors and warnings.
 """
 

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.skipif(NGINX is None, reason="there is no nginx"),
 ]
 
-DOCS = Path(__file__).parents[2] / "ops/docs/monitoring.md"
+DOCS = Path(__file__).parents[2] / "ops/docs/web-page.md"
 TOKEN = "let-me-in.0123456789"
 
 
@@ -41,7 +41,7 @@ def configuration(folder: Path, tls_port: int, admin_port: int) -> str:
         "listen 443": f"listen 127.0.0.1:{tls_port}",
         "zk.example.org;": "localhost;",
         "/etc/ssl/zk.example.org.": f"{folder}/proxy.",
-        "127.0.0.1:8081": f"127.0.0.1:{admin_port}",
+        "10.0.0.1:8081": f"127.0.0.1:{admin_port}",
     }
     for written, here in places.items():
         assert written in text

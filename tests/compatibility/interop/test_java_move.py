@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(java_missing() is not None, reason=str(java_missing())),
 ]
 
-PAGE = Path(__file__).parents[3] / "ops/docs/java-ensembles.md"
+PAGE = Path(__file__).parents[3] / "ops/docs/migrate.md"
 SESSION_S = 30.0
 GAP_S = 5.0
 """The longest allowed gap between acknowledged writes on a busy machine; on an idle one it is below 2 s."""

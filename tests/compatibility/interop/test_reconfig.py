@@ -80,7 +80,7 @@ def test_remove_and_readd_leader(tmp_path: Path) -> None:
 
 
 # ----------------------------------------------------------------------------------------------------------------------
-# Ensembles whose operators change the list of servers in the files, as operating.md says, while clients write.
+# Ensembles whose operators change the list of servers in the files, as resize.md says, while clients write.
 
 
 class Listed(Ensemble):

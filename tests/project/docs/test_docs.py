@@ -14,7 +14,7 @@ import pytest
 from kazoo.client import KazooClient
 from typer.main import get_command
 
-from tests.project.docs.pages import PAGES, ROOT, blocks, read
+from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read
 from trioquorum import cli
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.config import load_peers_toml
@@ -42,11 +42,13 @@ OF_OTHERS = {
 }
 """Programs that the pages show and this package does not bring."""
 COMMANDS: dict[str, Any] = get_command(cli.app).commands  # type: ignore[attr-defined]
+PAGES_NOT_FOLLOWED = [page for page in PAGES if own_test(page) != "tests/project/docs/test_operations.py"]
+"""The pages whose commands and configuration files ``test_operations.py`` does not use on real servers."""
 
 
 def shell_lines() -> Iterator[tuple[str, list[str]]]:
     """Every command shown, as its words, comments left out."""
-    for page in PAGES:
+    for page in PAGES_NOT_FOLLOWED:
         for block in blocks(page, "sh"):
             for line in block.replace("\\\n", " ").splitlines():
                 if words := shlex.split(line.removeprefix("TRIOQUORUM_COMPILE=1 "), comments=True):
@@ -75,7 +77,7 @@ def test_every_command_and_option_has_help() -> None:
             assert option.help.rstrip("].").strip(), f"{name} {option.opts[0]} has no help"
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "toml")])
+@pytest.mark.parametrize("page", [page for page in PAGES_NOT_FOLLOWED if blocks(page, "toml")])
 def test_documented_configs_load_for_every_peer(page: str, tmp_path: Path) -> None:
     """What a page shows belongs together; without peers it is added to the file that has them."""
     shown = "".join(blocks(page, "toml"))
@@ -140,9 +142,7 @@ def test_referenced_files_and_methods_exist(page: str) -> None:
 
 
 def test_terminal_page_lists_every_exit_code() -> None:
-    listed = re.findall(
-        r"(\d) [a-z]", read("ops/docs/terminal.md").partition("## Exit codes")[2].strip().rpartition("\n\n")[2]
-    )
+    listed = re.findall(r"^\| (\d+) \|", read("ops/docs/terminal.md"), re.MULTILINE)
     assert [int(code) for code in listed] == [0, 1, 2, *sorted(ClientExit)[1:]]
 
 

@@ -1,7 +1,7 @@
 """Operator actions without dynamic reconfiguration: editing the server lists in the files, and replacing disks.
 
 No acknowledged write may be lost, and no two leaders may accept writes, in any order of restarts. Only one such change
-runs at a time, as operating.md requires; other faults may overlap with it.
+runs at a time, as resize.md requires; other faults may overlap with it.
 """
 
 import random
