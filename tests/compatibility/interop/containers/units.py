@@ -93,11 +93,21 @@ def _check_confinement(host):
     }
     access = {path: mounts[path][0] for path in ("/", "/etc/zookeeper", "/var/lib/zookeeper") if path in mounts}
     require(list(access.values()) == ["ro", "rw", "rw"], f"the server's mounts are wrong: {access}")
-    writable = _shell(host, f"for it in tmp var/tmp; do ! nsenter -m -t {pid} mkdir /$it/data || echo $it; done")
-    require(not writable, f"the server can keep data in a temporary directory: {writable}")
+    _check_temporary_directories(host, pid)
     require("hidepid=invisible" in mounts["/proc"][2], f"the server sees all processes: {mounts['/proc']}")
     require(mounts["/dev"][0] == "ro", f"the server has no private /dev: {mounts['/dev']}")
     report("the server runs without capabilities, under a system call filter, on a read-only file system")
+
+
+def _check_temporary_directories(host, pid):
+    """Check that the temporary directories are read-only in the mount namespace of the process ``pid``."""
+    inside = ("podman", "exec", host, "nsenter", "--mount", "--target", pid, "env", "LC_ALL=C")
+    # The control: the same command works in the data directory, so a failure below is not that of nsenter.
+    run(*inside, "mkdir", "/var/lib/zookeeper/probe")
+    run(*inside, "rmdir", "/var/lib/zookeeper/probe")
+    for directory in ("/tmp", "/var/tmp"):
+        error = attempt(*inside, "mkdir", f"{directory}/probe").stderr
+        require("Read-only file system" in error, f"{directory} is not read-only for the server: {error or 'writable'}")
 
 
 def _check_restarts(workload):
