@@ -10,6 +10,7 @@ from tests.compatibility.interop.upstream_suite.results import (
     CLASSES,
     EXCLUDED,
     INTENDED,
+    INTENDED_FAILURES,
     OURS,
     REFEREE,
     count,
@@ -45,8 +46,8 @@ async def test_upstream_class_passes(name, tmp_path):
 def test_only_passing_tests_count_as_alike(tmp_path):
     words, unfinished = CLASSES["FourLetterWordsTest"], CLASSES["StatTest"]
     outcomes = {
-        OURS: "a failed,a passed,b failed,c failed,d failed,e serverless,testFourLetterWords failed,(class) failed",
-        REFEREE: "b passed,c failed,testFourLetterWords passed,(class) failed",
+        OURS: "a passed,b failed,c failed,d failed,d passed,e serverless,(class) failed",
+        REFEREE: "b passed,c failed,(class) failed",
     }
     for server, listed in outcomes.items():
         (tmp_path / server).mkdir()
@@ -55,11 +56,38 @@ def test_only_passing_tests_count_as_alike(tmp_path):
     tally = count(tmp_path, [words, unfinished])
     assert [[each.partition("#")[2].partition(":")[0] for each in verdict] for verdict in tally] == [
         ["a"],
-        ["testFourLetterWords"],
+        [],
         ["b", "d", "(class)", "(class)"],
         ["c"],
-        [],
     ]
+
+
+EXPECTED = INTENDED_FAILURES["QuorumSSLTest#testOCSP"]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "message", "referee", "verdict"),
+    [
+        ("failed", f"AssertionFailedError: {EXPECTED})", "passed", "intended"),
+        ("failed", f"AssertionFailedError: {EXPECTED})", "failed", "failed_with_referee"),
+        ("failed", "timeout after 300 s", "passed", "failed"),
+        ("failed", "timeout after 300 s", "failed", "failed"),
+        ("passed", "", "passed", "failed"),
+        ("serverless", "", "passed", "failed"),
+        ("skipped", "", "passed", "failed"),
+    ],
+)
+def test_deliberate_difference_must_fail_with_its_expected_message(tmp_path, outcome, message, referee, verdict):
+    name = CLASSES["QuorumSSLTest"]
+    for server, result in ((OURS, f"{outcome}\t0\t{message}"), (REFEREE, f"{referee}\t0\t")):
+        (tmp_path / server).mkdir()
+        (tmp_path / server / f"{name}.tsv").write_text(f"testOCSP[1]\t{result}\n")
+    assert [field for field, tests in count(tmp_path, [name])._asdict().items() if tests] == [verdict]
+
+
+def test_exactly_the_deliberate_differences_have_an_expected_message():
+    assert INTENDED_FAILURES.keys() == {test for test, reason in EXCLUDED.items() if reason.startswith(INTENDED)}
+    assert all(INTENDED_FAILURES.values())
 
 
 def test_every_exclusion_has_a_reason_and_deliberate_ones_are_documented():

@@ -23,6 +23,7 @@ def simple_name(name):
 
 CLASSES = {simple_name(name): name for name in _read_list("classes.txt")}
 EXCLUDED = _read_list("excluded.txt")
+INTENDED_FAILURES = _read_list("intended_failures.txt")
 
 
 def method_of(test):
@@ -35,11 +36,11 @@ def exclusion(name, test):
 
 
 def read_results(path):
-    """Map each test to its outcome and message. A test has passed if one of its attempts did."""
+    """Map each test to its outcome and message. If a name occurs several times, its first failure counts."""
     found = {}
     for line in path.read_text(errors="replace").splitlines() if path.exists() else ():
         test, outcome, _, message = line.split("\t", 3)
-        if found.get(test, ("",))[0] != "passed":
+        if found.get(test, ("",))[0] != "failed":
             found[test] = (outcome, message)
     return found
 
@@ -61,29 +62,32 @@ class Tally(NamedTuple):
     intended: list
     failed: list
     failed_with_referee: list
-    no_longer_different: list
 
     def summary(self):
         total = len(self.passed) + len(self.intended) + len(self.failed)
         lines = [f"not counted, fails with ZooKeeper too: {each}" for each in self.failed_with_referee]
-        lines += [f"passes, but is listed as a deliberate difference: {each}" for each in self.no_longer_different]
         lines += [f"FAILED {each}" for each in self.failed]
         counts = f"deliberate differences: {len(self.intended)}, failures: {len(self.failed)}"
         return "\n".join([*lines, f"{len(self.passed)} of {total} tests behave as with ZooKeeper; {counts}"])
 
 
 def count(out, names):
-    """Classify the results of the classes ``names`` in the directory ``out``. A missing result is a failure."""
-    tally = Tally([], [], [], [], [])
+    """Classify the results of the classes ``names`` in the directory ``out``. A missing result is a failure.
+
+    So is any outcome of a deliberate difference other than its expected failure, because it could hide a regression.
+    """
+    tally = Tally([], [], [], [])
     for name in names:
         ours, referee = (read_results(out / server / f"{name}.tsv") for server in (OURS, REFEREE))
         for test, (outcome, message) in (ours or {WHOLE_CLASS: ("failed", "not run")}).items():
             label, reason = f"{simple_name(name)}#{test}", exclusion(name, test)
-            if outcome not in ("passed", "failed") or (reason and not reason.startswith(INTENDED)):
+            expected = INTENDED_FAILURES.get(f"{simple_name(name)}#{method_of(test)}")
+            if expected and (outcome != "failed" or expected not in message):
+                tally.failed.append(f"{label}: must fail with {expected!r}, but the outcome is {outcome}: {message}")
+            elif outcome not in ("passed", "failed") or (reason and not reason.startswith(INTENDED)):
                 continue
-            if outcome == "passed":
+            elif outcome == "passed":
                 tally.passed.append(label)
-                tally.no_longer_different.extend([label] if reason else [])
             elif test != WHOLE_CLASS and referee.get(test, ("",))[0] == "failed":
                 tally.failed_with_referee.append(f"{label}: {referee[test][1]}")
             else:
