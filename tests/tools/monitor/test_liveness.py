@@ -173,8 +173,10 @@ async def test_status_reaches_real_peers_with_and_without_tls(ports, tmp_path):
         with trio.fail_after(30):
             while True:
                 result = await trio.to_thread.run_sync(CliRunner().invoke, cli.app, ["status", "--json", *options])
-                if result.exit_code == 0:
-                    return [peer["address"] for peer in json.loads(result.stdout)["peers"] if not peer["problem"]]
+                # A follower may have replied just before the election ended, and the leader just after it.
+                peers = json.loads(result.stdout)["peers"] if result.exit_code == 0 else []
+                if peers and not any(peer["problem"] for peer in peers):
+                    return [peer["address"] for peer in peers]
                 await trio.sleep(0.1)
 
     async with trio.open_nursery() as nursery:
