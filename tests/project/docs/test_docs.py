@@ -15,7 +15,7 @@ from kazoo.client import KazooClient
 from typer.main import get_command
 
 from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read
-from trioquorum import cli
+from trioquorum import __version__, cli
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.config import load_peers_toml
 from trioquorum.process.lifecycle import Exit
@@ -106,10 +106,9 @@ def test_runbook_lists_every_exit_code() -> None:
     assert [int(code) for code in listed] == sorted(Exit)
 
 
-def test_unreleased_changelog_has_only_additions() -> None:
-    """Until something is released, nothing has changed for anybody."""
-    headings = re.findall(r"^##.*$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert headings == ["## Unreleased", "### Added"]
+def test_changelog_has_a_dated_entry_for_this_version() -> None:
+    entry = rf"^## {re.escape(__version__)} - \d{{4}}-\d\d-\d\d$"
+    assert re.search(entry, (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
 
 def anchors(page: Path) -> set[str]:
