@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.compatibility.interop.namespaces.network import missing
-from tests.kit.processes import wait_until
+from tests.kit.launcher import wait_until
 from tests.project.docs.machines import TIMEOUT_S, Machine, Network
 from tests.project.docs.pages import all_blocks, read, steps
 
