@@ -45,12 +45,12 @@ def read_results(path):
     return found
 
 
-def failed_methods(name, results, *, intended=False):
-    """Return a regular expression for the methods that failed unexpectedly or, if asked, as intended; or ``""``."""
+def failed_methods(name, results):
+    """Return a regular expression for the methods that count and have failed, or ``""`` if there are none."""
     names = {
         method_of(test)
         for test, (outcome, _) in results.items()
-        if outcome == "failed" and (not (reason := exclusion(name, test)) or (intended and reason.startswith(INTENDED)))
+        if outcome == "failed" and (not (reason := exclusion(name, test)) or reason.startswith(INTENDED))
     }
     return ALL_METHODS if WHOLE_CLASS in names else "|".join(sorted(names))
 

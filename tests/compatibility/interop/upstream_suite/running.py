@@ -49,7 +49,7 @@ async def run_suite(selected, out, *, jobs=1):
         async with limiter:
             task_status.started()
             await suite.run_class(OURS, name, methods)
-            if failed := failed_methods(name, read_results(out / OURS / f"{name}.tsv"), intended=True):
+            if failed := failed_methods(name, read_results(out / OURS / f"{name}.tsv")):
                 await suite.run_class(REFEREE, name, methods if failed == ALL_METHODS else failed)
 
     async with trio.open_nursery() as nursery:
