@@ -34,11 +34,11 @@ PURE: Final = "pure Python"
 JAVA: Final = "ZooKeeper"
 CPU: Final = "CPU µs per unit"
 
-_STEADY = "bench.production get set insert multi-20 multi-read-50 locks herd --plain CHECKOUT --rounds 5 --seconds 1"
+_STEADY = "bench.production --plain CHECKOUT --rounds 5 --seconds 1 get set insert multi-20 multi-read-50 locks"
 _COMPARE = "bench compare --against java --against etcd --plain CHECKOUT --heat-up-s 20 --seconds 1.5"
 RUNS: Final = {
     "compile": f"{COMPILE} true",
-    "one-server": f"{COMPILE} python -m {_STEADY} --warm-up-s 15 --peers 1",
+    "one-server": f"{COMPILE} python -m {_STEADY} herd --warm-up-s 15 --peers 1",
     "three-servers": f"{COMPILE} python -m {_STEADY} --warm-up-s 15 --tls all",
     "writer": f"{COMPILE} python -m {_COMPARE} --rounds 7 set-1x1",
     "throughput": f"{COMPILE} python -m {_COMPARE} --rounds 3 set-8x1 set-200x1 set-16x64 get-200x1 get-16x64",
@@ -214,7 +214,7 @@ def tables(folder: Path) -> dict[str, str]:
 
     def cpu_rows(run: str) -> dict[str, Row]:
         names = ("get", "set", "insert", "multi-20", "multi-read-50", "locks", "herd")
-        return {f"`{name}`": (run, name, CPU) for name in names}
+        return {f"`{name}`": (run, name, CPU) for name in names if name in RUNS[run].split()}
 
     waiting = ("set-1x1", "set-8x1", "set-200x1", "get-200x1")
     rates = _load_rows("rate_per_s", (*waiting[:3], "set-16x64", "get-200x1", "get-16x64"))
@@ -291,7 +291,8 @@ def main(arguments: Sequence[str]) -> None:
     for run in runs:
         try:
             measure(run, arguments[1:], RESULTS)
-        except subprocess.CalledProcessError:
+        except subprocess.CalledProcessError as error:
+            print(error.output)  # The rounds that were completed.
             failed.append(run)
     write_pages()
     if failed:
