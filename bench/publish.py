@@ -201,6 +201,23 @@ def _compile_gain(figures: Figures) -> str:
     return table(["figure", "value"], rows)
 
 
+def _instructions(file: Path) -> str:
+    """Return the main rows of the file that ``python -m bench instructions --record`` writes."""
+    counts = msgspec.json.decode(file.read_bytes())["counts"] if file.exists() else {}
+    labels = {
+        "get-1": "a read, alone",
+        "get-64": "a read in a batch of 64",
+        "set-1": "a write, alone",
+        "set-64": "a write in a batch of 64",
+        "multi-20": "a multi of 20 operations",
+    }
+    rows = []
+    for name, label in labels.items():
+        found = [counts.get(f"{name}, three peers, {build}") for build in ("compiled", "pure")]
+        rows.append([label, *("–" if count is None else number(count) for count in found)])
+    return table(["instructions for", COMPILED, PURE], rows)
+
+
 def tables(folder: Path) -> dict[str, str]:
     """Return every table by the name that marks its place in a page. A figure that was not measured is a dash."""
     setups, figures = load(folder)
@@ -266,6 +283,7 @@ def tables(folder: Path) -> dict[str, str]:
         "idle": listed("per process", idle, (COMPILED, JAVA, "etcd", "cluster()", "pysyncobj")),
         "clients": listed("calls per second", clients, libraries),
         "cluster": listed("", cluster, (PURE, "pysyncobj", "pysyncobj-10ms")),
+        "instructions": _instructions(folder / "instructions.json"),
         "compiling": _compile_gain(figures),
     }
 
