@@ -1,6 +1,6 @@
 """The exceptions that trioquorum raises deliberately, and ZooKeeper's result codes.
 
-Each docstring names the package that raises the exception and how the caller should handle it.
+Where a docstring names a package in parentheses, that package raises the exception.
 """
 
 from collections.abc import Iterator, Sequence
@@ -93,7 +93,7 @@ class LinkClosed(TrioquorumError):
 
 
 class ConnectFailed(LinkClosed):
-    """A connection attempt failed (transports): back off and retry."""
+    """A client could not establish a session in time, or a transport could not open a connection."""
 
 
 class CallRefused(ConnectFailed):
@@ -141,7 +141,7 @@ class NotRestored(TrioquorumError):
 
 
 class Code(IntEnum):
-    """ZooKeeper result codes."""
+    """ZooKeeper's result codes, as in ``RequestFailed.code``."""
 
     OK = 0
     SYSTEMERROR = -1
@@ -178,10 +178,10 @@ class Code(IntEnum):
 
 
 class RequestFailed(TrioquorumError):
-    """A client request failed with a result code (tree/, pipeline/), like ZooKeeper's ``KeeperException``.
+    """A request failed. This is the base class of all request errors, like ZooKeeper's ``KeeperException``.
 
-    Servers put the code in the reply. Clients add the server-side ``path``, and a ``reason`` if the code is too vague.
-    The constructor returns the subclass for the code, if there is one.
+    ``code`` is the result code, ``path`` the znode including the chroot, and ``reason`` an optional explanation. The
+    constructor returns the subclass for the code, if there is one.
     """
 
     def __new__(cls, code: Code | None = None, *_: object, **__: object) -> Self:
@@ -248,7 +248,7 @@ class RequestTimeoutError(RequestFailed):
 
 
 class SessionExpiredError(RequestFailed):
-    """SESSIONEXPIRED: the session has expired and its ephemeral znodes were deleted."""
+    """SESSIONEXPIRED: the session has expired or was closed, or a lock, leadership or queue entry was lost."""
 
 
 class AuthFailedError(RequestFailed):
@@ -290,11 +290,11 @@ class NeedsSlicing(TrioquorumError):
 
 
 class TimedOut(TrioquorumError, TimeoutError):
-    """A recipe's ``timeout=`` expired (client/): the client has left the wait queue and may retry."""
+    """A recipe's ``timeout`` has passed. The client no longer waits for the lock or entry, and may try again."""
 
 
 class QueryTimedOut(RequestTimeoutError, TimedOut):
-    """A recipe's query did not complete in time (client/). Handlers for failed requests and for timeouts catch it."""
+    """A recipe's query did not complete in time. It is both a ``RequestTimeoutError`` and a ``TimedOut``."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(Code.REQUESTTIMEOUT, path, reason)
@@ -305,7 +305,7 @@ class QueryTimedOut(RequestTimeoutError, TimedOut):
 
 
 class TransactionFailed(RequestFailed):
-    """A multi was rolled back (client/).
+    """A transaction was rolled back, because one of its operations failed.
 
     ``code`` is the error, ``at`` the index of the failed operation, ``path`` its znode, and ``codes`` has one result
     code per operation.

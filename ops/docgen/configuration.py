@@ -40,9 +40,10 @@ def page() -> str:
 def _parts() -> Iterator[str]:
     for table, (kind, about) in TABLES.items():
         yield f"## `[{table}]`\n\n{about}\n\n{_table(table, kind)}"
+    ignored = ", ".join(f"`{key}`" for key in sorted(WITHOUT_EFFECT))
     yield (
-        "## Ignored `zoo.cfg` keys\n\nThese keys have no effect. The server logs each one that it finds at startup.\n\n"
-        + _without_effect()
+        "## Ignored `zoo.cfg` keys\n\nThese keys have no effect, unless a table above lists them. A server and "
+        f"`trioquorum check` report each one that they\nfind, with the reason: {ignored}."
     )
     refused = ", ".join(f"`{key}`" for key in sorted(PROTECTIONS))
     yield (
@@ -51,17 +52,10 @@ def _parts() -> Iterator[str]:
     )
 
 
-def _without_effect() -> str:
-    """Return the table of ignored keys, grouped by reason."""
-    reasons: dict[str, list[str]] = {}
-    for key, reason in WITHOUT_EFFECT.items():
-        reasons.setdefault(reason, []).append(f"`{key}`")
-    return _rows("keys", "why", rows=((", ".join(keys), reason) for reason, keys in reasons.items()))
-
-
 def _table(table: str, kind: type[msgspec.Struct]) -> str:
     prefix = "" if kind is Settings else f"{table}."
     about = documented(kind)
+    fields = [it for it in msgspec.structs.fields(kind) if kind is not PeerTlsSettings or not _is_as_in_tls(it)]
     rows = (
         (
             f"`{field.name}`",
@@ -69,9 +63,20 @@ def _table(table: str, kind: type[msgspec.Struct]) -> str:
             f"`{key}`" if (key := ZOOKEEPER_KEYS.get(prefix + field.name)) else "",
             about[field.name],
         )
-        for field in msgspec.structs.fields(kind)
+        for field in fields
     )
-    return _rows("key", "default", "in `zoo.cfg`", "meaning", rows=rows)
+    text = _rows("key", "default", "in `zoo.cfg`", "meaning", rows=rows)
+    if others := [field.name for field in msgspec.structs.fields(kind) if field not in fields]:
+        names = ", ".join(f"`{name}` (`{ZOOKEEPER_KEYS[prefix + name]}`)" for name in others)
+        text += f"\n\nThese keys have the same meaning and default as in `[tls]`: {names}."
+    return text
+
+
+def _is_as_in_tls(field: msgspec.structs.FieldInfo) -> bool:
+    """Return whether a key of ``[peer_tls]`` has the default and the description of its namesake in ``[tls]``."""
+    same_text = documented(TlsSettings).get(field.name) == documented(PeerTlsSettings)[field.name]
+    defaults = {each.name: each.default for each in msgspec.structs.fields(TlsSettings)}
+    return same_text and defaults[field.name] == field.default
 
 
 def documented(kind: type[msgspec.Struct]) -> dict[str, str]:

@@ -22,9 +22,28 @@ These are the names at `/metrics`; [Monitoring](monitoring.md) says which ones t
 begin with `process_` or `trioquorum_`, with the prefix `zk_`. A summary `NAME` is exported as `NAME_count`, `NAME_sum`,
 `NAME_avg`, `NAME_min` and `NAME_max`; `mntr` spells these `zk_cnt_NAME`, `zk_avg_NAME` and so on. Times are in
 milliseconds unless the name says otherwise.
+"""
 
-| metric | type | meaning |
-|---|---|---|
+HEADINGS: Final = {"gauge": "Gauges", "counter": "Counters", "summary": "Summaries"}
+
+OTHER_TOOLS: Final = """\
+## Other tools
+
+Zabbix's template "Zookeeper by HTTP" and telegraf's input `zookeeper` work unchanged. In the alert rules of ZooKeeper's
+guide, replace `jvm_memory_bytes_used` and `jvm_memory_bytes_max` with `process_resident_memory_bytes`. Public Grafana
+dashboards have no data for these metrics:
+
+- Java's threads, queues and caches: `jvm_*`, `prep_*`, `om_*`, `*_session_queue*`, `session_queues_*`, `reads_*`,
+  `requests_*`, `concurrent_*`, `time_waiting_*`, `learner_handler_*`, `outstanding_changes_*`,
+  `close_session_prep_time`, `sync_processor_queue_size`, `sync_process_time`, `local_write_committed_time_ms`,
+  `server_write_committed_time_ms`, `*_commit_proc_*`, `read_commitproc_time_ms`, `*_final_proc_*`, `write_batch_*`,
+  `commit_process_time`, `response_packet_*`, `dead_watchers_*`, `add_dead_watcher_stall_time`
+- Comparisons of two machines' clocks: `propagation_latency`, `commit_propagation_latency`, `proposal_latency`,
+  `proposal_ack_creation_latency`
+- Counters that would cost too much: `read_per_namespace`, `write_per_namespace`, `node_*_watch_count`,
+  `*_client_response_size`
+- Cases that the log reports instead: `ensemble_auth_*`, `outstanding_tls_handshake`, `tls_handshake_exceeded`,
+  `connection_token_deficit_sum`, `quit_leading_due_to_disloyal_voter`, `unrecoverable_error_count`
 """
 
 MEANINGS: Final[Mapping[str, str]] = {
@@ -131,9 +150,12 @@ def page() -> str:
     types = _types({line.removeprefix("metric ") for line in interface.current() if line.startswith("metric ")})
     if missing := sorted(types.keys() - MEANINGS.keys()):
         raise LookupError(f"describe these metrics in MEANINGS of ops/docgen/metrics.py: {missing}")
-    return INTRODUCTION + "".join(
-        f"| `{name}` | {kind} | {MEANINGS[name]}. |\n" for name, kind in sorted(types.items())
-    )
+    parts = [INTRODUCTION]
+    for kind, heading in HEADINGS.items():
+        names = sorted(name for name in types if types[name] == kind)
+        rows = (f"| `{name}` | {MEANINGS[name].removesuffix(', in milliseconds')}. |\n" for name in names)
+        parts.append(f"## {heading}\n\n| metric | meaning |\n|---|---|\n{''.join(rows)}")
+    return "\n".join([*parts, OTHER_TOOLS])
 
 
 def _types(names: set[str]) -> dict[str, str]:

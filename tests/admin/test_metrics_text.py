@@ -63,7 +63,7 @@ def test_promtool_accepts_alert_rules():
 # ----------------------------------------------------------------------------------------------------------------------
 # What other tools read is there, by their rules: Zabbix, telegraf, example alerts, dashboards.
 
-PAGE = (Path(__file__).parents[2] / "ops/docs/monitoring.md").read_text()
+PAGE = (Path(__file__).parents[2] / "ops/docs/metrics.md").read_text()
 
 ZABBIX = (
     "server_state uptime version approximate_data_size max_file_descriptor_count open_file_descriptor_count"

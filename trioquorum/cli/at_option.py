@@ -11,12 +11,15 @@ from trioquorum.cli import znodes
 from trioquorum.cli.connection import build_command
 from trioquorum.cli.shared import WHEN
 
-At = Annotated[str | None, typer.Option(metavar="WHEN", help=f"Read the state at an earlier time: {WHEN}.")]
+At = Annotated[
+    str | None,
+    typer.Option(metavar="WHEN", help=f"Read the state at an earlier time: {WHEN}. The default zone is UTC."),
+]
 DataDir = Annotated[
     Path | None,
     typer.Option(help="Read history from this data directory (ours or ZooKeeper's). Its server may be running."),
 ]
-DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")]
+DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")]
 
 
 def with_at_option(work: znodes.Work) -> Callable[..., None]:

@@ -53,7 +53,7 @@ def backup(
         Path | None, typer.Option(help="The data directory of a standalone server or of a stopped peer.")
     ] = None,
     log_dir: Annotated[
-        Path | None, typer.Option(help="The transaction log directory, if separate from --data-dir.")
+        Path | None, typer.Option(help="The transaction log directory, if separate.")
     ] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the peers' shared secret.")] = None,
     link_certificate: Annotated[

@@ -137,7 +137,11 @@ def run(
         ),
     ] = None,
 ) -> None:
-    """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code."""
+    """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code.
+
+    ZOOKEEPER_HOST, ZOOKEEPER_PORT and ZOOKEEPER_URL are set too. The command replaces this process, and so receives all
+    signals; on Windows it is a child process.
+    """
     try:
         if not 0 <= port <= PORT_MAX:
             raise ConfigError(f"--port {port}: choose 1 to {PORT_MAX}, or 0 for a free port")

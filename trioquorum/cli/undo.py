@@ -49,7 +49,10 @@ def undo(
 ) -> None:
     """Restore a znode and its descendants to a past state. Without --go, only show what would change.
 
-    Ephemerals stay as they are, and a concurrent change by another client is never overwritten.
+    Ephemerals stay as they are, and a concurrent change by another client is never overwritten. Quotas are not
+    restored, and a recreated znode starts at version 0.
+
+    The command checks permissions and quotas before its first write, and can be repeated after an interruption.
     """
     options = options.with_environment()
     with reporting_history_errors(options, path):

@@ -144,27 +144,15 @@ def connect(
     wait: bool = True,
     request_bytes_max: int = REQUEST_BYTES_MAX,
 ) -> Connection:
-    """Open a client whose session is closed when the block ends.
+    """Open a client like ``connect_tcp``, from ``dials``: one async function per server, which opens a stream to it.
 
-    Whenever there is no connection, the servers are tried in round-robin order; the session is kept. Every call waits
-    at most ``request_timeout_ms`` (None: the negotiated session timeout) for a connection, and as long again for its
-    reply. ``on_state`` is called synchronously with each new state. The first CONNECTED is reported just before the
-    block starts, so a task that ``on_state`` starts can use the client. ``observer`` receives all traffic, to record
-    histories for checkers (``trioquorum.testing``).
+    The servers are tried in round-robin order. The first CONNECTED is reported just before the block starts, so a task
+    that ``on_state`` starts can use the client. A read-only session ends with its connection, and an earlier session is
+    kept for later.
 
-    With ``wait=False`` the block starts at once and the client connects in the background. ``request_bytes_max`` is the
-    servers' ``jute.maxbuffer``. An exception in ``on_state`` or in a watcher is logged, and the client continues.
-
-    With ``read_only``, a server without a quorum is accepted until a writable one is found. It serves stale data and
-    refuses writes with NOTREADONLY, in a session that ends with the connection; an earlier session is kept for later.
-    ``sasl`` is a user name and password for mutual authentication with every server by SASL DIGEST-MD5; rejection ends
-    the session with AUTHFAILED. ``chroot`` is the znode that the client calls ``/``; it need not exist yet.
-
-    When the session expires, every later call raises SESSIONEXPIRED. With ``renew`` the client starts a new session
-    instead: ``on_state`` receives EXPIRED and then CONNECTED, calls continue, and credentials and the watches of
-    ``add_watch`` are restored. Everything that the old session held is gone: recipes raise SESSIONEXPIRED, and
-    ephemeral znodes must be created again. With ``None``, the session is renewed unless the program itself has created
-    ephemeral znodes.
+    ``chroot`` is the znode that the client calls ``/``; it need not exist yet. ``observer`` receives all traffic, to
+    record histories for the checkers of ``trioquorum.testing``. An expired session is not renewed by default;
+    ``renew=None`` selects the default of ``connect_tcp``, which describes the other arguments.
 
     Raises:
         ConnectFailed: no session was established within ``connect_timeout_ms``.
@@ -203,20 +191,49 @@ def connect_tcp(
     wait: bool = True,
     request_bytes_max: int = REQUEST_BYTES_MAX,
 ) -> Connection:
-    """Open a client like ``connect``, from a connect string ``host:port,host:port/chroot``; ``tls`` enables TLS.
+    """Open an async client, whose session is closed when the block ends.
 
-    An expired session is renewed, unless the program itself has created ephemeral znodes: it must notice their loss, so
-    its calls raise SESSIONEXPIRED. Pass ``renew=True`` if ``on_state`` creates them again, or ``renew=False`` to never
-    renew.
+    Example::
 
-    The default port is 2181, IPv6 addresses are written in brackets, and the chroot applies to all servers. The client
-    starts with a random server. It follows changes of the ensemble's membership if the ensemble lists the addresses
-    that the client uses; ``Client.set_hosts`` replaces the list explicitly.
+        async with connect_tcp(hosts) as client:
+            await client.create("/greeting", b"hello")
+            data, stat = await client.get("/greeting")
+            assert (data, stat.version) == (b"hello", 0)
 
-    With ``dns-srv://name/chroot``, the servers are the SRV records of ``name``.
+    The client starts with a random server, and keeps its session when it has to move to another. It follows changes of
+    the ensemble's members, provided that the ensemble lists the addresses that the client uses. Use the client only in
+    the event loop that opened it.
+
+    When the session expires, its locks and ephemeral znodes are gone, and by default the client starts a new session.
+    ``on_state`` receives EXPIRED and then CONNECTED, and credentials, caches and the watches of ``add_watch`` are
+    restored. A program that has created ephemeral znodes itself must notice their loss, so its calls raise
+    ``SessionExpiredError`` instead.
+
+    If the servers come back with older data or none, the client treats its session as expired after two session
+    timeouts. Fencing tokens may then repeat.
+
+    Args:
+        hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
+            written in brackets. With a chroot, all paths are relative to that znode. With ``dns-srv://name/chroot``,
+            the servers are the SRV records of ``name``, which are looked up again if no server accepts the client.
+        session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
+        request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
+            session timeout.
+        connect_timeout_ms: How long to wait for the first session.
+        on_state: A plain function that is called with each new ``State``. An exception in it, or in a watcher, is
+            logged.
+        read_only: Accept a server without a quorum until a writable one is found. Such a server returns stale data and
+            refuses writes with the code NOTREADONLY.
+        sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
+        tls: An SSL context, which enables TLS.
+        renew: True starts a new session after every expiry; create your ephemeral znodes again in ``on_state``. False
+            never starts one.
+        wait: With False, the block starts at once and the client connects in the background.
+        request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
 
     Raises:
         ConfigError: ``hosts`` is not a valid connect string, or ``tls`` is not an SSL context.
+        ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
     if tls and not hasattr(tls, "wrap_bio"):  # Not isinstance: libraries such as truststore replace the class.
         raise ConfigError(f"tls must be an ssl.SSLContext, like ssl.create_default_context(), not {type(tls).__name__}")

@@ -391,7 +391,10 @@ class Core:
 
 
 class State(Enum):
-    """The state of a session as known to its client."""
+    """The state of a session as known to its client. ``LOST`` is kazoo's name for ``EXPIRED``.
+
+    While it is ``CONNECTING``, the client has no connection, but its session may still be alive.
+    """
 
     CONNECTING = "connecting"  # disconnected; an existing session may still be alive
     CONNECTED = "connected"

@@ -98,10 +98,10 @@ class Watches:
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """The event that a watcher receives. ``type`` is None if the session was lost.
+    """The argument of a watcher: the ``type`` of a change, and the ``path`` of the znode.
 
-    Changes may then have been missed. Persistent watches continue in the next session, if there is one; one-time
-    watches are gone and will not fire again.
+    ``type`` is None if the session was lost. Changes may then have been missed, so read the znode again. Watches from
+    ``add_watch`` continue in the next session, but one-time watches are gone.
     """
 
     type: EventType | None

@@ -48,7 +48,10 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """User names and passwords for SASL DIGEST-MD5, ``name = "password"``."""
 
     kerberos_keytab: str = ""
-    """The server's keytab; enables Kerberos authentication of clients. Requires ``trioquorum[kerberos]``."""
+    """The server's keytab; enables Kerberos authentication of clients. Requires ``trioquorum[kerberos]``.
+
+    A server accepts either tickets or SASL passwords, not both.
+    """
 
     kerberos_principal: str = ""
     """The server's Kerberos principal, such as ``zookeeper/host.example.org@EXAMPLE.ORG``."""
@@ -94,7 +97,10 @@ class TlsSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """A file containing the password of ``key_file``; overrides ``key_password``."""
 
     trust_file: str = ""
-    """The CA certificates that sign client certificates and, with ``crl``, their revocation lists."""
+    """The CA certificates that sign client certificates and, with ``crl``, their revocation lists.
+
+    Every certificate in the file is trusted. CAs with the same name need key identifiers.
+    """
 
     trust_password: SecretStr = ""
     """The password of ``trust_file``, if that is a key store."""

@@ -73,14 +73,53 @@ def cluster(
 ) -> Cluster:
     """Embed a peer of the ensemble ``members`` in this program, and return a client of it.
 
-    ``async with`` gives an async client; ``with`` and ``start()`` give a blocking one. Neither waits for other members.
+    Example::
 
-    ``members`` are the ``host:port`` addresses of the instances that should vote (the default port is 2888), written
-    the same way on each. To change them, edit the list and restart the instances. ``me`` is this instance's address; if
-    it is not listed, the instance is only a client. ``data_dir`` is its persistent directory. With a ``secret``, peers
-    and clients authenticate with it; traffic is not encrypted. The server's timeouts are derived from
-    ``session_timeout_ms``. ``settings`` overrides them and others, as for ``trioquorum.serve``. A majority of members
-    without data founds a new cluster; with ``found_with_all``, only all of them do.
+        with cluster(me, [me], "cluster-data", secret="a long random string") as client:
+            client.create("/greeting", b"hello")
+
+    ``async with`` gives an async client; ``with`` and ``start()`` give a blocking one. Neither waits for other members.
+    While the local peer is slow or restarting, the session continues through another member.
+
+    **Founding.** An instance without data founds a new cluster only if no listed member has data, has another list or
+    secret, or accepts a connection without answering. If some members are unreachable, a majority founds the cluster
+    after five seconds. An instance that finds several clusters joins only that of a majority of its list.
+
+    After a loss of all data, the new cluster logs ``cluster_founded`` and takes its first epoch from the wall clock.
+    Fencing tokens therefore still rise, unless the clock went back or the old cluster averaged more than two elections
+    a second.
+
+    **Changing the members.** The leader applies a new list once a majority of the voters and of the new members have
+    it, and every newcomer has synchronized. If stopped voters leave no list with a majority, it is enough that all new
+    members have it.
+
+    **Errors.** The peer waits out an unresolvable host name, a missing majority and a full disk. After an error such as
+    a failed write, it restarts within three seconds. Only a ``ConfigError`` or a violated invariant stops it for good:
+    that closes the client, and the end of the block raises the error.
+
+    **Processes.** Open the cluster after a fork, because a child inherits the peer's port and lock, and blocks a
+    takeover if its parent is killed. Under Flask's reloader, open it only if
+    ``werkzeug.serving.is_running_from_reloader()``. So that computing threads do not starve the peer, Python's thread
+    switch interval is lowered from 5 to 0.5 ms, unless the program has changed it.
+
+    **Security.** Traffic is not encrypted, and ``ip:`` ACLs see every client as loopback. The words ``srvr``, ``mntr``,
+    ``conf``, ``isro`` and ``ruok`` need no secret; the setting ``four_letter_words: []`` disables them, and with them
+    ``trioquorum status``. If ``settings`` make only peers authenticate, the port accepts no clients, so unlisted
+    instances cannot connect.
+
+    Args:
+        me: This instance's ``host:port``; the default port is 2888. An instance that is not in ``members`` is only a
+            client. Behind NAT, add the setting ``quorum_listen_on_all_ips``.
+        members: The addresses of the instances that should vote, spelled the same way on each. To change them, edit the
+            list and restart the instances.
+        data_dir: This instance's persistent directory. Its file ``client-port`` has the loopback port for other
+            programs.
+        secret: The password with which peers and clients authenticate. Give each service its own.
+        session_timeout_ms: The client's session timeout. The tick is a tenth of it, and the peers' heartbeat timeout
+            half of it.
+        on_state: As for ``trioquorum.client.connect_tcp``.
+        settings: Server settings, as for ``trioquorum.serve``.
+        found_with_all: Found a new cluster only when all members answer, instead of a majority.
 
     Raises:
         ConfigError: an address or a setting is invalid.
@@ -129,6 +168,9 @@ class Cluster:
         """Return the members, their roles and reachability, any change in progress, and whether there is a quorum.
 
         It never blocks or raises, and may be called from any thread or event loop, such as in a health endpoint.
+
+        A partition that breaks no session and no link to the leader takes up to a minute to show. A ``waiting_for``
+        that lasts six seconds is also logged, as ``cluster_waiting``.
         """
         host = self._host
         return ClusterStatus(me=self._config.me, waiting_for=NOT_RUNNING) if host is None else host.status()

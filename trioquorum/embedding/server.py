@@ -28,6 +28,11 @@ Source = ServerConfig | str | PathLike[str]
 class Server:
     """Runs ``serve`` in a separate thread, for programs without Trio. Use it with ``with`` or ``async with``.
 
+    Example::
+
+        with Server("zookeeper-data", "127.0.0.1:0") as server:
+            print("clients connect to", server.hosts)
+
     The arguments are those of ``serve``. The server stops at the end of the block. Acknowledged writes are on disk,
     however the program exits. If the server fails earlier, ``ended`` is called in its thread with the exception.
     """

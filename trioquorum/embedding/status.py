@@ -8,11 +8,14 @@ from trioquorum.embedding.membership import SERVING, Answers, NoReport, Plan, Re
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """One instance. ``voter``: it is in the committed configuration. ``listed``: it is in the caller's ``members``.
+    """The status of one instance.
 
-    ``role`` is ``leader`` or ``follower`` for a peer that serves, ``looking`` for one that elects or synchronizes,
-    ``waiting`` or ``client`` for an instance without a peer, and ``unknown`` if it sent no report. ``problem`` gives
-    the reason for that, or says that the instance belongs to another cluster or is low on disk space.
+    ``voter`` is true if the instance is in the committed configuration, and ``listed`` if it is in the caller's
+    ``members``.
+
+    ``role`` is ``leader`` or ``follower`` for a peer that serves, and ``looking`` for one that elects or synchronizes.
+    An instance without a peer is ``waiting`` or a ``client``, and one that sent no report is ``unknown``. ``problem``
+    says why there is no report, or that the instance belongs to another cluster or is low on disk space.
     """
 
     address: str

@@ -51,14 +51,30 @@ OPEN_FILES_MIN: Final = 1024
 
 
 class ZooKeeper:
-    """An in-process ensemble of ``peers`` initially empty servers, numbered from 1; a single server is standalone.
+    """A real ZooKeeper server or ensemble for tests, in a thread of this process and with its data in memory.
 
-    ``observers`` are numbered after the voters. ``settings`` are those of ``peers.toml``: the keys of its
-    ``[ensemble]`` table, and its other tables as mappings. ``port`` is the client port of peer 1, a free one by
-    default; the other peers use free ports.
+    Example::
 
-    Use it as a context manager, or call ``start`` and finally ``close``. Servers that were never stopped are stopped
-    when the program exits.
+        with ZooKeeper(peers=3) as zookeeper:
+            print("clients connect to", zookeeper.hosts)
+            old = zookeeper.leader
+            zookeeper.crash(old)
+            assert zookeeper.leader != old
+
+    Instead of the block, you can call ``start`` and ``close``. The methods may be called from any thread or event loop.
+    Servers that were never stopped are stopped when the program exits.
+
+    The timers are shorter than in production: the tick is 100 ms, a peer times out after 8 ticks, and clients may
+    request session timeouts from 0.2 to 40 s. Connections per address are unlimited, and ``init_limit_ticks`` is 100.
+
+    A busy machine causes no change of leader, because the peers share a clock that waits for the slowest one. Only a
+    peer that you pause or cut off times out. Sessions expire by the same clock, so under load they do so later.
+
+    Args:
+        peers: The number of voters, which are numbered from 1. A single server is standalone.
+        settings: The keys of ``[ensemble]`` in ``peers.toml``, and its other tables as mappings.
+        observers: The number of observers, which are numbered after the voters.
+        port: The client port of peer 1; by default a free one. The other peers use free ports.
 
     Raises:
         ConfigError: a setting is unknown, has an invalid value or conflicts with another one.

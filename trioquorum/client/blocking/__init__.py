@@ -1,22 +1,12 @@
-"""The client without ``async``, for threads: scripts, notebooks, Django, Celery.
+"""The client and its recipes without ``async``, for scripts, notebooks, Django and Celery.
 
-::
+Any number of threads may share one client. It runs the async client in a background thread, which keeps the session
+alive. Watchers run one after another in a second thread, and ``on_state`` and other listeners in a third, so they may
+block and make calls.
 
-    with Client("127.0.0.1:2181") as client:
-        client.create("/app", b"1")
-        with Lock(client, "/locks/app", timeout=5) as handle:
-            print(handle.fencing_token)
-
-Each client runs the async client in a separate thread, and has every call and recipe under the same name and with the
-same arguments. Any thread may use it. ``threads.py`` has the machinery.
-
-Watchers run one after another in a second thread, and state listeners in a third. So they may block and make calls,
-while the first thread keeps the session alive.
-
-A thread cannot be cancelled. Where the async client would cancel a block because its lock is lost, a block here
-continues, and ``handle.lost`` is true. From then on, every client call inside the block raises SESSIONEXPIRED, and so
-does the end of the block. The client never deletes the lock's znode before the thread has left the block. After a bare
-``acquire``, only calls on the lock's own client raise, and only if the znode is gone.
+Python cannot cancel a thread, so a ``with`` block continues when its lock is lost. ``handle.lost`` is then true, and
+every client call inside the block raises ``SessionExpiredError``, as does the end of the block. The client never
+deletes the lock's znode before the thread has left the block.
 
 In a forked child, the first call opens a new session, and caches follow the tree again. Locks and candidacies remain
 the parent's: in the child ``lost`` is true and ``is_leader`` is false.

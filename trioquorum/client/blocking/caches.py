@@ -83,7 +83,16 @@ class Tree(_BackgroundRecipe[recipes.TreeCache]):
 
 
 class TreeCache(_Recipe[recipes.TreeCache], InterruptSafeContext[Tree]):
-    """A local copy of a znode and all its descendants. ``on_change`` is called in the callback thread."""
+    """A local copy of a znode and all its descendants, for threads; see ``trioquorum.client.recipes.TreeCache``.
+
+    Example::
+
+        client.create("/settings/theme", b"dark", parents=True)
+        with TreeCache(client, "/settings") as settings:
+            assert settings.nodes["/settings/theme"].data == b"dark"
+
+    ``on_change`` is called in the thread of the watchers.
+    """
 
     _recipe_class = recipes.TreeCache
 
@@ -216,7 +225,7 @@ class Counter(_Recipe[recipes.Counter[Number]]):
         return self._run(lambda counter: counter.value(timeout=timeout))
 
     def add(self, change: Number, *, timeout: float | None = None) -> Number:
-        """Add ``change`` atomically, and return the new value. Raises CONNECTIONLOSS if the outcome is unknown."""
+        """Add ``change`` atomically, and return the new value. Raises ``ConnectionLoss`` if the outcome is unknown."""
         return self._run(lambda counter: counter.add(change, timeout=timeout))
 
     def set(self, value: Number, *, timeout: float | None = None) -> None:

@@ -44,10 +44,16 @@ def _wrap_client_method(
 
 
 class Client:
-    """``trioquorum.client.connect_tcp`` for threads. Use it as a context manager, or call ``start`` and ``close``.
+    """The blocking client. Use it as a context manager, or call ``start`` and ``close``.
 
-    It has every call of the async client, with the same arguments. Watchers are called one after another in a separate
-    thread. ``on_state`` and other listeners share another thread, so that no watcher delays them.
+    Example::
+
+        with Client(hosts) as client:
+            client.create("/greeting", b"hello")
+            data, stat = client.get("/greeting")
+            assert (data, stat.version) == (b"hello", 0)
+
+    It takes the arguments of ``trioquorum.client.connect_tcp``, and has the calls of ``trioquorum.client.Client``.
     """
 
     def __init__(
@@ -92,9 +98,13 @@ class Client:
     def close(self) -> None:
         """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
 
-        Held locks are marked as lost, and queue jobs may finish. The session stays open until that code has returned,
-        but waits only half a session timeout for the ``release`` of an ``acquire``. This call waits for the work of
-        ``run`` calls, but not for ``with`` blocks, and never for its own caller.
+        Held locks are marked as lost, and queue jobs may finish. So that no other client takes a lock too early, the
+        session stays open until the code that holds it has returned. For a lock from ``acquire``, it stays open until
+        ``release``, but for at most half a session timeout.
+
+        This call waits for the work of the recipes' ``run`` calls, unless that work is the caller; a second Ctrl-C ends
+        the wait. It does not wait for ``with`` blocks. Leaving ``with Client(...)`` also releases the locks that the
+        same thread took with ``acquire``.
         """
         for block in own_acquisitions(self._shared._thread):  # This may be a signal handler inside the holder.
             message = "the session stays open until release() is called for %s, for at most half a session timeout"
@@ -137,7 +147,7 @@ class Client:
         return self._with_view(lambda client: self._view(client).below(path))
 
     def this_session(self) -> Client:
-        """Return a client that is bound to the current session: once that ends, its calls raise SESSIONEXPIRED."""
+        """Return a client whose calls raise ``SessionExpiredError`` once the current session has ended."""
         bound = self._client.this_session()
 
         def view(client: AsyncClient) -> AsyncClient:
@@ -202,12 +212,9 @@ class Client:
         self._shared.call(lambda: client.set_hosts(hosts))
 
     def retry(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Retry a call until its outcome is known: ``client.retry(client.set, "/a", b"1")``.
+        """Retry a call after lost connections, until it succeeds or fails: ``client.retry(client.set, "/a", b"1")``.
 
-        A write may happen twice: ``create`` may raise NODEEXISTS and ``delete`` NONODE although they succeeded.
-
-        Raises:
-            RequestFailed: any error whose outcome is known.
+        A write may happen twice; see ``trioquorum.client.Client.retry``.
         """
         while True:
             try:

@@ -61,7 +61,15 @@ class Partition(_Recipe[recipes.Partition]):
 
 
 class Queue(_Recipe[recipes.Queue]):
-    """A FIFO queue with priorities, in which an entry is redelivered if its consumer fails."""
+    """A FIFO queue with priorities, in which an entry is redelivered if its consumer fails.
+
+    Example::
+
+        jobs = Queue(client, "/jobs")
+        jobs.put(b"resize photo 17")
+        with jobs.taken() as job:
+            assert job == b"resize photo 17"
+    """
 
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.Queue(it, path))
@@ -75,7 +83,8 @@ class Queue(_Recipe[recipes.Queue]):
     def run(self, work: Callable[[bytes], object]) -> None:
         """Run ``work(data)`` for one entry after another, in a separate thread, until ``stop`` is called.
 
-        If the client is closed instead, the current job finishes and is consumed, and this raises SESSIONEXPIRED.
+        If the client is closed instead, the current job finishes and is consumed, and this raises
+        ``SessionExpiredError``.
         """
         thread = self._shared.running()
         adapted = in_thread(thread, work, _entry, is_job=True)

@@ -60,7 +60,7 @@ class Candidacy(_BackgroundRecipe[recipes.Candidacy]):
         """Decorate a function, so that a call runs it only on the leader and returns None elsewhere.
 
         The leadership is not released while the function runs. If it is lost, ``current_lock().lost`` says so, and the
-        call raises SESSIONEXPIRED at its end.
+        call raises ``SessionExpiredError`` at its end.
         """
         require_sync(function, "a leader_only function of the blocking client")
 
@@ -75,7 +75,15 @@ class Candidacy(_BackgroundRecipe[recipes.Candidacy]):
 
 
 class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
-    """Elects one leader among the candidates, in order of arrival."""
+    """Elects one leader among the candidates, for threads; see ``trioquorum.client.recipes.Election``.
+
+    Example::
+
+        with Election(client, "/leader", identifier="host-a") as candidacy:
+            while not candidacy.is_leader:
+                candidacy.changed()
+            print("leading, with token", candidacy.fencing_token)
+    """
 
     def __init__(self, client: Client, path: str, *, identifier: bytes | str = b"", names: Names = "kazoo") -> None:
         _Recipe.__init__(self, client, lambda it: recipes.Election(it, path, identifier=identifier, names=names))
@@ -99,12 +107,13 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
     leader = _wrap_recipe_method(recipes.Election.leader)
 
     def run(self, work: Callable[[LockHandle], T], name: bytes = b"") -> T:
-        """Run ``work`` as the leader, in a separate thread, and return its result.
+        """Wait for the leadership, run ``work(handle)`` in a separate thread, and return its result.
 
-        It should return soon after its handle is ``lost``. It is then started again when this candidate leads again.
+        ``work`` should return soon after ``handle.lost`` becomes true. It is started again when this candidate leads
+        again.
 
         Raises:
-            RequestFailed: SESSIONEXPIRED: the election or the client was closed before ``work`` had finished.
+            SessionExpiredError: the election or the client was closed before ``work`` had finished.
         """
         thread = self._shared.running()
         return thread.run(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, _handle), name))

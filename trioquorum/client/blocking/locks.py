@@ -97,10 +97,14 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
     def acquire(self, blocking: bool, timeout: float | None = None) -> T | Literal[False]: ...
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
-        """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
+        """Wait for the lock, and return its handle. Without ``blocking``, return False if the lock is not free.
 
-        A thread cannot be cancelled, so a cancelled ``to_thread(lock.acquire)`` continues, and may acquire the lock
-        later. Pass ``timeout``, or use the async client. The caller's next attempt on this object gives up a lost lock.
+        The caller holds the lock until ``release``, and has to check the handle for a loss. Calls on the lock's own
+        client raise ``SessionExpiredError`` only once the lock's znode is gone. A lost lock is given up at the caller's
+        next attempt on this object, or one session timeout after the handle has reported the loss.
+
+        Ctrl-C ends the wait and withdraws the attempt. Cancelling ``to_thread(lock.acquire)`` does not: the thread
+        continues, and may acquire the lock later. Pass ``timeout`` there, or use the async client.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
@@ -135,13 +139,16 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
             raise
 
     def release(self, handle: T | Literal[False] | None = None) -> bool:
-        """Release the acquisition that returned ``handle``, or by default the caller's; return False if there is none.
+        """Release the lock that ``acquire`` returned as ``handle``; return False if there is nothing to release.
 
-        Pass ``handle`` if threads share this object. Without it, a thread or pool job that has no attempt of its own or
-        of its submitter on record releases the only holder, even if another job has just failed on its behalf.
+        Without ``handle``, this releases the newest acquisition of the calling thread, or of the code that submitted
+        the call to a pool.
+
+        Always pass ``handle`` if threads share this object. Otherwise a caller that has never tried to acquire the lock
+        releases the only holder, even if another job has just failed to acquire it on its behalf.
 
         Raises:
-            RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
+            SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.
             RuntimeError: there is no ``handle``, the caller holds nothing, and several others do.
             ValueError: ``handle`` belongs to another lock object.
         """
@@ -161,7 +168,15 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
 
 
 class Lock(_Lockable[recipes.Lock, LockHandle]):
-    """A fair mutual exclusion lock: one holder at a time, in order of arrival."""
+    """A fair mutual exclusion lock for threads, with the arguments of ``trioquorum.client.recipes.Lock``.
+
+    Example::
+
+        with Lock(client, "/locks/report", timeout=5) as handle:
+            for page in range(3):
+                handle.check()  # raises SessionExpiredError if the lock is lost
+                print("sending page", page)
+    """
 
     def __init__(
         self,
@@ -216,7 +231,7 @@ class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
 
 
 class Semaphore(_Lockable[recipes.Semaphore, LockHandle]):
-    """A semaphore with at most ``leases`` holders at a time."""
+    """A semaphore for threads, with at most ``leases`` holders; see ``trioquorum.client.recipes.Semaphore``."""
 
     def __init__(
         self,

@@ -42,8 +42,8 @@ class LockHandle:
     """A held lock, semaphore lease, leadership or queue entry: its ``path``, its ``fencing_token``, and its state.
 
     ``fencing_token`` is higher than that of every earlier holder. Pass it to the protected resource, and let the
-    resource reject lower tokens. Only that protects against a holder that was paused and has not noticed its loss yet.
-    Under a ZooKeeper or older leader, a holder can also outlast its session if it misses a lowered session timeout.
+    resource reject lower tokens. Nothing else protects against a holder that was paused and has not noticed its loss
+    yet. Tokens need 63 bits, so do not store them as floating-point numbers.
     """
 
     path: str
@@ -72,7 +72,19 @@ class LockHandle:
 
     @property
     def lost(self) -> bool:
-        """True if another client may hold it now, after its release, and in a forked child. Any thread may read it."""
+        """True if another client may hold the lock now, after its release, and in a forked child.
+
+        Any thread may read it. It is accurate immediately after a pause or a suspend of the machine.
+
+        The client confirms its session with a quorum four times per session timeout. Without a confirmation, the lock
+        counts as lost after 70 to 95 % of the timeout, before the servers can expire the session. If a reconnect
+        changes the timeout, the lowest one applies.
+
+        With ZooKeeper servers, the client confirms by eight no-op writes instead. The lock is then lost after 55 to 70
+        % of the timeout, and also when a disk is full. The timeout must be at least two ticks, or four for a client of
+        an observer that replicates from a follower. A holder that misses a reply with a lowered timeout can outlast its
+        session.
+        """
         return bool(self._loss_reason())
 
     def _loss_reason(self) -> str:
@@ -83,12 +95,12 @@ class LockHandle:
         return reason or (RELEASED if self._lost.is_set else "")
 
     def check(self) -> None:
-        """Raise SESSIONEXPIRED, with the reason, if it is lost."""
+        """Raise ``SessionExpiredError``, with the reason, if the lock is lost."""
         if reason := self._loss_reason():
             raise RequestFailed(Code.SESSIONEXPIRED, self.path, f"no longer held: {reason}")
 
     def sleep(self, seconds: float) -> None:
-        """Block the calling thread for ``seconds``, but raise SESSIONEXPIRED as soon as it is lost."""
+        """Block the calling thread for ``seconds``, but raise ``SessionExpiredError`` as soon as the lock is lost."""
         end = elapsed_s() + seconds
         self.check()
         while (left := end - elapsed_s()) > 0:
@@ -103,7 +115,7 @@ class LockHandle:
         """Call ``function`` in the calling thread, and keep the lock until it returns: ``pool.submit(handle.run, f)``.
 
         Raises:
-            RequestFailed: SESSIONEXPIRED: it was already lost or released, and ``function`` was not called.
+            SessionExpiredError: it was already lost or released, and ``function`` was not called.
         """
         require_sync(function, "a function that runs under a lock")
         users, user = set() if self._hold is None else self._hold.users, object()
@@ -125,7 +137,11 @@ class LockHandle:
         return function()
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call ``function`` like ``run``, but in a worker thread. Even a cancellation keeps the lock until it ends."""
+        """Call ``function`` like ``run``, but in a worker thread. Even a cancellation keeps the lock until it ends.
+
+        The async client also keeps the lock for threads from ``asyncio.to_thread``, ``loop.run_in_executor``, and
+        ``to_thread.run_sync`` of AnyIO or Trio. For ``threading.Thread`` and ``executor.submit``, use ``run``.
+        """
         return await anyio.to_thread.run_sync(partial(self.run, function, *args, **kwargs))
 
     def __eq__(self, other: object) -> bool:

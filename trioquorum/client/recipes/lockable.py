@@ -71,10 +71,11 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
     def acquire(self, blocking: bool, timeout: float | None = None) -> Coroutine[Any, Any, V | Literal[False]]: ...
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> Coroutine[Any, Any, V | Literal[False]]:
-        """Acquire the lock until ``release``, and return its handle; without ``blocking``, False if it is not free.
+        """Wait for the lock, and return its handle. Without ``blocking``, return False if the lock is not free.
 
-        Unlike a block, the caller is not cancelled when the lock is lost, and has to check the handle. Its next attempt
-        on this object gives up a lost lock.
+        The caller holds the lock until ``release``. Unlike a block, it is not cancelled when the lock is lost, so it
+        has to check the handle. A lost lock is given up at the caller's next attempt on this object, or one session
+        timeout after the handle has reported the loss.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
@@ -101,14 +102,16 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
         return value
 
     async def release(self, handle: V | Literal[False] | None = None) -> bool:
-        """Release the acquisition that returned ``handle``, or by default the caller's; return False if there is none.
+        """Release the lock that ``acquire`` returned as ``handle``; return False if there is nothing to release.
 
-        Pass ``handle`` if tasks share this object. Without it, a task that has no attempt of its own on record releases
-        the only holder, even if another task has just failed to acquire the lock on its behalf. ``async with lock:``
-        ignores ``release``: it returns False, and the block keeps the lock until its end.
+        Without ``handle``, this releases the caller's newest acquisition. An ``async with`` block cannot be released
+        early: this returns False, and the block keeps the lock until its end.
+
+        Always pass ``handle`` if tasks share this object. Otherwise a task that has never tried to acquire the lock
+        releases the only holder, even if another task has just failed to acquire it on its behalf.
 
         Raises:
-            RequestFailed: SESSIONEXPIRED: the lock was lost before, so another client may have held it meanwhile.
+            SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.
             RuntimeError: there is no ``handle``, the caller holds nothing, and several others do.
             ValueError: ``handle`` belongs to another lock object.
         """
