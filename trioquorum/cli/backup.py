@@ -52,9 +52,7 @@ def backup(
     data_dir: Annotated[
         Path | None, typer.Option(help="The data directory of a standalone server or of a stopped peer.")
     ] = None,
-    log_dir: Annotated[
-        Path | None, typer.Option(help="The transaction log directory, if separate.")
-    ] = None,
+    log_dir: Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the peers' shared secret.")] = None,
     link_certificate: Annotated[
         Path | None, typer.Option(help="wss: a certificate that the peers accept, in PEM.")

@@ -104,12 +104,14 @@ async def serve(
 ) -> None:
     """Run a server in this Trio program until cancelled; ``task_status`` receives its ``host:port`` for clients.
 
-    ``source`` is the data directory of a standalone server, which is created if missing. The server listens on
-    ``client``; port 0 selects a free port. ``settings`` are those of ``peers.toml``: the keys of its ``[ensemble]``
-    table, and its other tables as mappings. Alternatively, ``source`` is a complete configuration from
-    ``trioquorum.config``. Events go to ``events`` if given, otherwise to the logger ``trioquorum``.
+    A leader that is cancelled hands over first, which delays the cancellation by four seconds at most.
 
-    A leader that is cancelled hands over first, which delays the cancellation by two seconds at most.
+    Args:
+        source: The data directory of a standalone server, which is created if missing. To run a peer of an ensemble,
+            pass a complete configuration from ``trioquorum.config`` instead.
+        client: The address for clients; port 0 selects a free port.
+        settings: The keys of ``[ensemble]`` in ``peers.toml``, and its other tables as mappings.
+        events: The receiver of log events. By default they go to the logger ``trioquorum``.
 
     Raises:
         ConfigError: the configuration is invalid.

@@ -82,7 +82,7 @@ def test_documented_configs_load_for_every_peer(page: str, tmp_path: Path) -> No
     """What a page shows belongs together; without peers it is added to the file that has them."""
     shown = "".join(blocks(page, "toml"))
     if "[[peer]]" not in shown:
-        shown = blocks("ops/docs/configuration.md", "toml")[0] + shown
+        shown = next(it for it in blocks("ops/docs/production.md", "toml") if "[[peer]]" in it) + shown
     file = tmp_path / "peers.toml"
     file.write_text(shown)
     ids = [peer["id"] for peer in tomllib.loads(shown)["peer"]]

@@ -14,8 +14,8 @@ from typer.main import get_command
 
 from ops.ci import interface
 from ops.docgen import api, commands, manual_sources
-from tests.project.docs.pages import PAGES, read
 from tests.kit.processes import free_ports
+from tests.project.docs.pages import PAGES, read
 from trioquorum.cli import app
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.testing import ZooKeeper
@@ -83,7 +83,9 @@ def test_api_pages_have_every_public_name(sources):
 def test_api_shows_bound_types_and_marks_aliases():
     lock = api.expand("- `trioquorum.client.blocking.Lock`")
     assert re.search(r"acquire\(.*\) -> LockHandle \| Literal\[False\]", lock)
-    assert re.search(r"taken\(.*\) -> AbstractContextManager\[bytes\]", api.expand("- `trioquorum.client.blocking.Queue`"))
+    assert re.search(
+        r"taken\(.*\) -> AbstractContextManager\[bytes\]", api.expand("- `trioquorum.client.blocking.Queue`")
+    )
     assert "``leads`` for ``is_leader``" in api.expand("- `trioquorum.client.blocking.Candidacy`")
 
 
