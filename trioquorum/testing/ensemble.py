@@ -55,12 +55,11 @@ FrameTranslator = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[by
 
 
 class MemoryEnsemble:
-    """An in-memory ensemble, created by ``open_ensemble``. Its peers use the links of ``network``, including its
-    faults.
+    """An in-memory ensemble, created by ``open_ensemble``.
 
-    ``trace`` holds the most recent events of all peers, and ``frames`` counts the frames sent. ``safety`` checks every
-    event. If a peer fails or violates an invariant, the ``open_ensemble`` block raises its error. All times are seconds
-    on Trio's clock.
+    Its peers use the links of ``network``, including its faults. ``trace`` holds the most recent events of all peers,
+    and ``frames`` counts the frames sent. ``safety`` checks every event. If a peer fails or violates an invariant, the
+    ``open_ensemble`` block raises its error. All times are seconds on Trio's clock.
     """
 
     def __init__(
@@ -289,15 +288,22 @@ async def open_ensemble(
     alone: bool = False,
     weights: Sequence[int] = (),
 ) -> AsyncIterator[MemoryEnsemble]:
-    """Run an in-memory ensemble of ``peers`` voters, with ids from 1, followed by ``observers``.
+    """Run an in-memory ensemble during the block. Peers that are still running at its end are stopped cleanly.
 
-    Peers still running at the end of the block are stopped cleanly. ``flush_latency_s`` is the disks' flush latency,
-    and ``seed`` seeds the peers' random generators. ``observer_masters`` are the voters that replicate to observers
-    while following. ``groups`` enables hierarchical quorums: each voter's group, in order. ``disk`` creates each peer's
-    first disk, and ``failed`` is called for every peer that fails. ``joiners`` get the highest ids: they are not
-    started, and only their own configuration lists them; see ``server_line``. With ``groups`` they are observers, since
-    they have no group. With ``alone`` the only peer is a standalone server. ``sasl_users`` maps SASL user names to
-    passwords. ``weights`` gives each voter's weight, and requires ``groups``.
+    Args:
+        peers: The number of voters, with ids from 1.
+        observers: The number of observers, with the next ids.
+        seed: The seed of the peers' random generators.
+        flush_latency_s: The duration of a disk flush.
+        observer_masters: The voters that replicate to observers while they follow.
+        groups: Each voter's group, in order, for hierarchical quorums.
+        weights: Each voter's weight; requires ``groups``.
+        disk: Creates each peer's first disk.
+        failed: Called for every peer that fails.
+        joiners: The number of further peers, with the highest ids, that are not members until a reconfiguration adds
+            them. They have no group.
+        alone: Make the only peer a standalone server.
+        sasl_users: SASL user names and their passwords.
 
     Raises:
         ConfigError: the settings conflict.
