@@ -300,8 +300,8 @@ async def open_ensemble(
         weights: Each voter's weight; requires ``groups``.
         disk: Creates each peer's first disk.
         failed: Called for every peer that fails.
-        joiners: The number of further peers, with the highest ids, that are not members until a reconfiguration adds
-            them. They have no group.
+        joiners: The number of further peers, with the highest ids. They are not started, and only their own
+            configuration lists them; see ``server_line``. With ``groups`` they are observers.
         alone: Make the only peer a standalone server.
         sasl_users: SASL user names and their passwords.
 

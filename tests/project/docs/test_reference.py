@@ -14,7 +14,7 @@ from typer.main import get_command
 
 from ops.ci import interface
 from ops.docgen import api, commands, manual_sources
-from tests.kit.processes import free_ports
+from tests.kit.launcher import free_ports
 from tests.project.docs.pages import PAGES, read
 from trioquorum.cli import app
 from trioquorum.client import blocking, connect_tcp
