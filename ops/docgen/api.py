@@ -16,6 +16,7 @@ from pkgutil import resolve_name
 from typing import Any, Final, TypeVar, get_args, get_origin
 
 from ops.ci.interface import MODULES
+from ops.docgen.configuration import TABLES
 from trioquorum.events import Event
 
 PAGES: Final = Path(__file__).parents[1] / "docs/api"
@@ -104,6 +105,8 @@ def _class(path: str, kind: type) -> tuple[str, list[str]]:
     name, members = path.rpartition(".")[2], _members(kind)
     signature = "()" if NOT_CONSTRUCTED.fullmatch(path) else ""
     options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(sorted({*members, *INTERNAL_MEMBERS}))}"]
+    if any(kind is table for table, _ in TABLES.values()):  # configuration.md describes the fields.
+        return f".. autoclass:: {name}", []
     if issubclass(kind, BaseException):
         return "\n   ".join([f".. autoexception:: {name}()", *options, ":show-inheritance:"]), []
     aliases = {member: target for member in members if (target := _alias_of(kind, member))}

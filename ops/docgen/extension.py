@@ -10,8 +10,9 @@ from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
 
-SEARCH_WEIGHTS: Final = {"Start": 1.0, "Use": 1.0, "Operate": 1.0, "Guarantees": 0.85, "Reference": 0.7}
+SEARCH_WEIGHTS: Final = {"Start": 1.0, "Use": 1.0, "Operate": 1.0, "Guarantees": 0.9, "Reference": 0.8}
 """The factor for the scores of a page, by its part of the sidebar."""
+API_WEIGHT: Final = 0.6
 OTHER_WEIGHT: Final = 0.55
 
 
@@ -32,17 +33,18 @@ def _write_search_index(app: Sphinx, error: Exception | None) -> None:
     """Replace Sphinx's index, which knows only which words occur on a page, with the text of every section."""
     if error is not None:
         return
+    parts = {app.config.root_doc: "Start"}
+    for toctree in app.env.tocs[app.config.root_doc].findall(addnodes.toctree):
+        parts |= dict.fromkeys(_with_subpages(app, toctree["includefiles"]), toctree["caption"])
     pages = [
         {
             "url": app.builder.get_target_uri(name),
             "title": app.env.titles[name].astext(),
             "part": part,
-            "weight": SEARCH_WEIGHTS.get(part, OTHER_WEIGHT),
-            "sections": list(_sections(app.env.get_doctree(name))),
+            "weight": API_WEIGHT if name.startswith("api/") else SEARCH_WEIGHTS.get(part, OTHER_WEIGHT),
+            "sections": list(_sections(app.env.get_doctree(name), by_row=part == "Reference")),
         }
-        for toctree in app.env.tocs[app.config.root_doc].findall(addnodes.toctree)
-        for part in [toctree["caption"]]
-        for name in _with_subpages(app, toctree["includefiles"])
+        for name, part in parts.items()
     ]
     Path(app.outdir, "searchindex.js").write_text(f"const PAGES = {json.dumps(pages)};\n", "utf-8")
 
@@ -53,26 +55,28 @@ def _with_subpages(app: Sphinx, names: list[str]) -> Iterator[str]:
         yield from _with_subpages(app, app.env.toctree_includes.get(name, []))
 
 
-def _is_unit(node: nodes.Node) -> bool:
-    """Return whether a node can be a search result: a section, or the description of a Python object."""
-    return isinstance(node, nodes.section | addnodes.desc)
+def _sections(document: nodes.document, *, by_row: bool) -> Iterator[dict[str, Any]]:
+    """Yield the possible results on a page: its sections and Python objects, and with ``by_row`` its table rows."""
+    kinds = (nodes.section, addnodes.desc, *[nodes.row] * by_row)
+    for unit in document.findall(lambda node: isinstance(node, kinds)):
+        owner = unit
+        while not isinstance(owner, nodes.section | addnodes.desc):
+            owner = owner.parent
+        head = owner[0]
+        text = "".join(piece for child in unit.children if child is not head for piece in _own_text(child, kinds))
+        yield {
+            "anchor": next(iter(owner["ids"] or head["ids"]), ""),
+            "heading": head.get("fullname") or head.astext(),
+            "text": " ".join(text.split()),
+        }
 
 
-def _sections(document: nodes.document) -> Iterator[dict[str, Any]]:
-    for unit in document.findall(_is_unit):
-        head = unit[0]
-        anchors = unit["ids"] or head["ids"]
-        heading = head.get("fullname") or head.astext()
-        text = " ".join("".join(piece for child in unit[1:] for piece in _own_text(child)).split())
-        yield {"anchor": anchors[0] if anchors else "", "heading": heading, "text": text}
-
-
-def _own_text(node: nodes.Node) -> Iterator[str]:
-    """Yield the visible text of a node, without that of nested sections and objects."""
+def _own_text(node: nodes.Node, nested: tuple[type, ...]) -> Iterator[str]:
+    """Yield the visible text of a node, without that of the ``nested`` kinds of nodes."""
     if isinstance(node, nodes.Text):
         yield node.astext()
-    elif not _is_unit(node) and not isinstance(node, nodes.raw | nodes.Invisible):
+    elif not isinstance(node, (*nested, nodes.raw, nodes.Invisible)) and node.get("condition") != "resolved":
         for child in node.children:
-            yield from _own_text(child)
+            yield from _own_text(child, nested)
         if not isinstance(node, nodes.Inline):
             yield " "

@@ -127,8 +127,8 @@ MEANINGS: Final[Mapping[str, str]] = {
     "trioquorum_leader": "The leader's id",
     "trioquorum_page_frames_dropped": "Messages dropped because a web page read too slowly",
     "trioquorum_pages": "Connected web pages",
-    "trioquorum_refusing": "1 for each active [refusal](monitoring.md#check-the-health), with the labels `action`, `cause`, "
-    "`reason` and `remedy`",
+    "trioquorum_refusing": "1 for each active [refusal](monitoring.md#check-the-health), with the labels `action`, "
+    "`cause`, `reason` and `remedy`",
     "trioquorum_role": "1, with the peer's role in the label `role`",
     "trioquorum_serving": "1 while the peer serves clients",
     "trioquorum_slow_link_ms": "Round-trip time of each slow link, with the label `peer`",

@@ -30,14 +30,14 @@ function search(query) {
   const scores = new Map();
   for (const term of wanted) {
     const matches = sections.filter((each) => each.heading.includes(term) || each.body.includes(term));
-    const pages = new Set(matches.map((each) => each.page));
+    const inTitleOf = new Map(matches.map(({ page }) => [page, terms(page.title).includes(term)]));
     const rarity = Math.log(1 + (sections.length - matches.length + 0.5) / (matches.length + 0.5));
-    for (const each of sections.filter(({ page }) => pages.has(page))) {
+    for (const each of sections.filter(({ page }) => inTitleOf.has(page))) {
       const count = each.body.filter((word) => word === term).length;
       const inBody = (2.2 * count) / (count + 1.2 * (0.5 + (0.5 * each.body.length) / averageLength));
       const inHeading = each.heading.includes(term) ? HEADING_WEIGHT : 0;
-      const inTitle = terms(each.page.title).includes(term) ? TITLE_WEIGHT : 0;
-      const score = rarity * each.page.weight * Math.max(inBody + inHeading + inTitle, PAGE_WEIGHT * (count === 0));
+      const inTitle = inTitleOf.get(each.page) ? TITLE_WEIGHT : 0;
+      const score = rarity * each.page.weight * (inBody + inHeading + inTitle || PAGE_WEIGHT);
       scores.set(each, (scores.get(each) ?? 0) + score);
     }
   }

@@ -155,3 +155,38 @@ def test_examples_use_the_conventional_client_names(page: str) -> None:
     assert not re.findall(
         r"\.(?:held|kept)\(|\.(?:token|leads)\b|\bplace\.\w|current_place|\b(?:Holding|KeptCounter)\b", read(page)
     )
+
+
+WORD_BUDGETS = {
+    "Start": 3_000,
+    "Use": 8_000,
+    "Operate": 9_000,
+    "Reference": 11_000,
+    "Guarantees": 2_800,
+    "Internals": 12_000,
+    "Benchmarks": 3_500,
+}
+"""The most words in each part of the manual. To shorten one, cut topics instead of compressing sentences."""
+
+
+def pages_by_budget() -> dict[str, list[Path]]:
+    """Return the pages that each budget covers. The docstrings, the changelog and the security policy have none."""
+    docs = ROOT / "ops/docs"
+    parts = {docs / "index.md": "Start"}
+    for section in read("ops/docs/index.md").split("\n## ")[1:]:
+        links = re.findall(r"^- \[.*?\]\((.*?)\)", section, re.MULTILINE)
+        parts |= {(docs / link).resolve(): section.partition("\n")[0] for link in links}
+    parts |= dict.fromkeys(docs.glob("protocol/*.md"), "Internals")
+    parts |= dict.fromkeys(ROOT.glob("bench/**/*.md"), "Benchmarks")
+    del parts[ROOT / "CHANGELOG.md"], parts[ROOT / "SECURITY.md"]
+    return {part: [page for page in parts if parts[page] == part] for part in set(parts.values())}
+
+
+def count_words(page: Path) -> int:
+    """Count the words of the text and the code, but not markup such as the bars of a table."""
+    return sum(any(map(str.isalnum, word)) for word in page.read_text("utf-8").split())
+
+
+@pytest.mark.parametrize("part", WORD_BUDGETS)
+def test_manual_keeps_its_word_budget(part: str) -> None:
+    assert sum(map(count_words, pages_by_budget()[part])) <= WORD_BUDGETS[part]
