@@ -21,12 +21,10 @@ from bench import (
     java,
     machine,
     memory as used_memory,
-    micro,
-    regress as regressions,
     report as reports,
 )
 from bench.contest import Contest, Contestants, left_out
-from bench.micro import beside as micro_beside
+from bench.instructions.command import instructions
 from bench.profiling import profile as profiling
 from bench.results import Lines, Results
 from bench.servers import Servers, Trioquorum, ZooKeepers, trioquorum_of
@@ -111,51 +109,7 @@ def floor(names: Names = None, rounds: Rounds = 5, seconds: Seconds = None, out:
     compare(names, [comparators.Name.FLOOR], rounds, seconds, heat_up_s=0, out=out)
 
 
-@app.command()
-def regress(
-    a: Annotated[str, typer.Argument(help="The commit before, or the directory of a build.")],
-    b: Annotated[str, typer.Argument(help="The commit after, or the directory of a build.")],
-    names: Annotated[list[str] | None, typer.Argument(help="As for run.")] = None,
-    rounds: Annotated[int, typer.Option(min=3, help="Rounds.")] = 7,
-    seconds: Seconds = None,
-    out: Output = None,
-    folder: Folder = None,
-) -> None:
-    """Measure two commits in turn, and print the changes that exceed the noise."""
-    workloads = _workloads(names, seconds)
-    with _scratch(folder) as scratch, regressions.checkouts([a, b], scratch) as kinds:
-        found = _contest(kinds, workloads, rounds, 3.0, out, scratch)
-    typer.echo(f"{regressions.rates(found)}\n\nChanges above the noise:\n\n{regressions.summary(found)}")
-
-
-@app.command("micro")
-def micro_benchmarks(
-    only: Annotated[
-        list[str] | None, typer.Argument(help="Parts: codec, tree, log, pipeline, ensemble [default: all].")
-    ] = None,
-    beside: Annotated[
-        list[Path] | None,
-        typer.Option(help="Another checkout, or a build of ops/packaging/compiled, to compare with, in turn."),
-    ] = None,
-    rounds: Annotated[int, typer.Option(min=1, help="Rounds of a comparison, of which the lowest figures count.")] = 12,
-    out: Output = None,
-) -> None:
-    """Measure the CPU time of each stage of a request separately."""
-    if beside:
-        checkouts = [*map(Path.resolve, beside), machine.REPOSITORY]
-        with _scratch(None) as scratch:
-            typer.echo(micro_beside.summary(micro_beside.run(checkouts, only or [], rounds, scratch), checkouts))
-        return
-    with _scratch(None) as scratch:
-        try:
-            found = micro.run(only or list(micro.PARTS), scratch)
-        except KeyError as error:
-            raise typer.BadParameter(f"{error.args[0]}: choose {', '.join(micro.PARTS)}") from None
-        lines = Lines(out)
-        lines.add({"machine": machine.description(scratch)})
-        for figure in found:
-            lines.add(figure)
-    typer.echo(micro.summary(found))
+app.command()(instructions)
 
 
 @app.command()

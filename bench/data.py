@@ -14,9 +14,9 @@ import trio
 
 from bench import generate, machine
 from bench.generate import Job
+from bench.instructions.peers import TIME_MS
 from bench.lifecycle import IDLE_S, Make, until_served
 from bench.loads import Figures, Histogram
-from bench.micro.tree import TIME_MS
 from bench.results import percentile_ms
 from bench.servers import ZooKeepers
 from bench.workload import Workload

@@ -1,4 +1,4 @@
-"""Results as JSON lines, and statistics over rounds: medians, ratios and significant changes."""
+"""Results as JSON lines, and statistics over rounds: medians and ratios."""
 
 import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -8,11 +8,6 @@ from typing import Any, Final
 import msgspec
 
 from bench.workload import Workload
-
-MOVED_MIN: Final = 0.03
-"""Smaller relative changes are ignored, because memory layout alone can cause them."""
-NOISE_DEVIATIONS: Final = 2.0
-_MAD_TO_DEVIATION: Final = 1.4826
 
 
 class Figure(msgspec.Struct, frozen=True):
@@ -172,21 +167,6 @@ def ratio_of_medians(results: Results, workload: str, figure: str, ours: str, th
         return None
     middle = [statistics.median(it[key] for key in it if key[0] in common) for it in (a, b)]
     return middle[0] / middle[1] if middle[1] else None
-
-
-def moved(by_round: Sequence[float]) -> bool:
-    """Return whether the per-round ratios differ significantly from 1.
-
-    All rounds must agree on the direction, and their median must differ from 1 by more than twice their standard
-    deviation, which is estimated from the median absolute deviation.
-    """
-    if len(by_round) < 3:
-        return False
-    middle = statistics.median(by_round)
-    if not (min(by_round) > 1 or max(by_round) < 1):
-        return False
-    spread = _MAD_TO_DEVIATION * statistics.median(abs(it - middle) for it in by_round)
-    return abs(middle - 1) > max(MOVED_MIN, NOISE_DEVIATIONS * spread)
 
 
 def percentile_ms(histogram: Sequence[tuple[float, int]], share: float) -> float:

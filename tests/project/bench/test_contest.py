@@ -1,6 +1,5 @@
 """Server comparisons: the workloads, the race to the first write, and the command line end to end."""
 
-import subprocess
 from pathlib import Path
 
 import msgspec
@@ -8,7 +7,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from bench import comparators, etcd, generate, java, regress, syncobj, wire
+from bench import comparators, etcd, generate, java, syncobj, wire
 from bench.__main__ import app
 from bench.contest import Contest, left_out, setting_of
 from bench.race import Runner, first_write
@@ -258,7 +257,6 @@ def test_missing_comparator_has_install_hint(monkeypatch: pytest.MonkeyPatch) ->
         (["run", "nothing"], "python -m bench list"),
         (["run", "missing.toml"], "missing.toml"),
         (["compare", "--against", "consul"], "pysyncobj"),
-        (["micro", "nothing"], "choose codec"),
         (["profile", "failover"], "failover is no load"),
     ],
 )
@@ -272,31 +270,3 @@ def test_every_workload_is_listed() -> None:
     ran = CliRunner().invoke(app, ["list"])
     assert ran.exit_code == 0
     assert "| set-16x64 " in ran.output
-
-
-def test_a_build_directory_is_measured_in_place(tmp_path: Path) -> None:
-    build = tmp_path / "build"
-    (build / "trioquorum").mkdir(parents=True)
-    (build / "trioquorum" / "__main__.py").touch()
-    with regress.checkouts([str(build), str(build)], tmp_path) as kinds:
-        assert {name: kind.checkout for name, kind in kinds.items()} == {"A build": build, "B build": build}
-    assert build.is_dir()
-
-
-def test_each_commit_gets_separate_checkout(tmp_path: Path) -> None:
-    repository = tmp_path / "repository"
-    git = ["git", "-C", str(repository), "-c", "user.name=n", "-c", "user.email=e"]
-    subprocess.run(["git", "init", "--quiet", str(repository)], check=True)
-    for text in ("1", "2"):
-        for package in ("trioquorum", "transports"):
-            (repository / package).mkdir(exist_ok=True)
-            (repository / package / "it.py").write_text(f"VALUE = {text}\n")
-        subprocess.run([*git, "add", "."], check=True)
-        subprocess.run([*git, "commit", "--quiet", "-m", text], check=True)
-    with regress.checkouts(["HEAD~1", "HEAD"], tmp_path, repository) as kinds:
-        assert [name[0] for name in kinds] == ["A", "B"]
-        texts = [(kind.checkout / "trioquorum" / "it.py").read_text() for kind in kinds.values()]
-        assert texts == ["VALUE = 1\n", "VALUE = 2\n"]
-        assert (next(iter(kinds.values())).checkout / "trioquorum" / "__pycache__").is_dir()
-    listed = subprocess.run([*git, "worktree", "list"], check=True, capture_output=True, text=True).stdout
-    assert len(listed.splitlines()) == 1

@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from bench import regress, report
-from bench.results import Lines, Results, Run, moved, percentile_ms, ratio_of_medians, ratios, read
+from bench import report
+from bench.results import Lines, Results, Run, percentile_ms, ratio_of_medians, ratios, read
 from bench.workload import Goal, Workload
 
 pytestmark = pytest.mark.realtime
@@ -58,21 +58,6 @@ def test_ratios_do_not_mix_result_files(tmp_path: Path) -> None:
     assert ratio_of_medians(found, "w", "rate_per_s", "a", "b") == 2
     assert ratio_of_medians(found, "w", "rate_per_s", "a", "c") == 20
     assert ratio_of_medians(found, "w", "rate_per_s", "b", "c") is None
-
-
-@pytest.mark.parametrize(
-    ("by_round", "expected"),
-    [
-        ([1.2, 1.21, 1.19, 1.22, 1.2], True),
-        ([0.8, 0.81, 0.79], True),
-        ([1.2, 1.21, 0.99, 1.22, 1.2], False),  # a round says the opposite
-        ([1.01, 1.02, 1.01, 1.02], False),  # too little
-        ([1.05, 1.9, 1.4, 1.2, 1.7], False),  # the rounds are further from each other than from 1
-        ([2.0, 2.0], False),  # too few
-    ],
-)
-def test_significant_change_detection(by_round: list[float], expected: bool) -> None:
-    assert moved(by_round) is expected
 
 
 def test_percentiles_are_weighted_by_count() -> None:
@@ -158,21 +143,3 @@ def test_report_has_ratio_per_comparator() -> None:
 
 def overview_lines(results: Results) -> list[str]:
     return report.overview(results).splitlines()
-
-
-def test_commit_comparison_reports_significant_changes() -> None:
-    runs = [
-        Run(workload="w", contestant=who, round=n, load_average=1, setup=Workload(), figures=figures)
-        for n in range(5)
-        for who, figures in (
-            ("A 1", {"rate_per_s": 100.0 + n, "p99_ms": 5.0 + n % 2, "cpu_s_per_100k": 4.0}),
-            ("B 2", {"rate_per_s": 150.0 + n, "p99_ms": 6.0 - n % 2, "cpu_s_per_100k": 8.0}),
-        )
-    ]
-    text = regress.summary(Results([], runs))
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines()[2:4]]
-    assert [(row[1], row[-1]) for row in rows] == [
-        ("operations/s", "better"),
-        ("CPU s per 100,000, all servers", "worse"),
-    ]
-    assert text.endswith("1 figures did not move by more than the noise.")

@@ -1,0 +1,92 @@
+"""The options and the output of ``python -m bench instructions``."""
+
+import shutil
+import tempfile
+from collections import Counter
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from bench.instructions import baseline, counting
+from bench.instructions.baseline import Baseline, Counts
+from bench.instructions.counting import Build, Profile
+from bench.instructions.recording import WORKLOADS, record
+from bench.instructions.replay import Recording
+from bench.machine import REPOSITORY
+from bench.report import table
+
+ENSEMBLES: Final = {1: "standalone", 3: "three peers"}
+PROFILE_FUNCTIONS: Final = 15
+
+
+def instructions(
+    names: Annotated[list[str] | None, typer.Argument(help=f"{', '.join(WORKLOADS)} [default: all].")] = None,
+    *,
+    build: Annotated[Build | None, typer.Option(help="Count only this build [default: both].")] = None,
+    peers: Annotated[int | None, typer.Option(help="Count only with 1 or with 3 peers [default: both].")] = None,
+    against: Annotated[
+        str | None, typer.Option(help="Also count this commit or checkout, and print the ratios to it.")
+    ] = None,
+    profile: Annotated[bool, typer.Option("--profile", help="List the functions with the most instructions.")] = False,
+    check: Annotated[bool, typer.Option("--check", help="Fail if a row is over 5 % above its recorded count.")] = False,
+    save: Annotated[bool, typer.Option("--record", help="Record the counts of all rows for --check.")] = False,
+) -> None:
+    """Count the machine instructions per operation of the working tree, with Valgrind."""
+    if unknown := set(names or ()) - set(WORKLOADS):
+        raise typer.BadParameter(f"unknown workload {min(unknown)}; choose from {', '.join(WORKLOADS)}")
+    if peers is not None and peers not in ENSEMBLES:
+        raise typer.BadParameter("--peers must be 1 or 3")
+    if save and (names or build or peers or check):
+        raise typer.BadParameter("--record replaces all rows, so it takes no selection and no --check")
+    if shutil.which("valgrind") is None:
+        raise typer.BadParameter("valgrind is not on the PATH (Debian: valgrind)")
+    recordings = {
+        f"{name}, {ENSEMBLES[size]}": record(name, size)
+        for name in names or WORKLOADS
+        for size in ([peers] if peers else ENSEMBLES)
+    }
+    builds = [build] if build else list(Build)
+    other = None
+    if against is not None:
+        with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+            other = totals(_count_rows(counting.check_out(against, Path(folder, "checkout")), builds, recordings))
+    profiles = _count_rows(REPOSITORY, builds, recordings)
+    counts = totals(profiles)
+    typer.echo(summary(counts, other))
+    if profile:
+        typer.echo("".join(f"\n{row}\n\n{_top_functions(functions)}\n" for row, functions in profiles.items()))
+    if save:
+        baseline.write(baseline.FILE, Baseline(baseline.current_toolchain(), counts))
+    if check and (
+        found := baseline.regressions(baseline.read(baseline.FILE), Baseline(baseline.current_toolchain(), counts))
+    ):
+        typer.echo("\n".join(found), err=True)
+        raise typer.Exit(1)
+
+
+def _count_rows(checkout: Path, builds: list[Build], recordings: dict[str, Recording]) -> dict[str, Profile]:
+    profiles: dict[str, Profile] = {}
+    for build in builds:
+        counted = counting.count(counting.make_build(checkout, build), list(recordings.values()))
+        profiles |= {f"{name}, {build}": functions for name, functions in zip(recordings, counted, strict=True)}
+    return profiles
+
+
+def totals(profiles: dict[str, Profile]) -> Counts:
+    return {row: round(sum(functions.values())) for row, functions in profiles.items()}
+
+
+def summary(counts: Counts, other: Counts | None) -> str:
+    """Return a table of ``counts``, with their ratios to ``other`` if that is given."""
+    if other is None:
+        return table(["row", "instructions"], [[row, f"{count:,}"] for row, count in counts.items()])
+    rows = [[row, f"{count:,}", f"{other[row]:,}", f"{count / other[row]:.3f}"] for row, count in counts.items()]
+    return table(["row", "instructions", "against", "ratio"], rows)
+
+
+def _top_functions(profile: Profile) -> str:
+    """Return a table of the most expensive functions. ``???`` is the sum of those that have no symbol."""
+    total = sum(profile.values())
+    top = Counter(profile).most_common(PROFILE_FUNCTIONS)
+    return table(["function", "share"], [[function, f"{count / total:.1%}"] for function, count in top])
