@@ -9,6 +9,7 @@ from hypothesis import given, strategies as st
 
 from tests.tree.kit import persisted_stat, stat_of
 from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.digest import node_digest
 from trioquorum.tree.node import (
     ACL_IDS,
     INLINE_MAX,
@@ -18,6 +19,7 @@ from trioquorum.tree.node import (
     new_record,
     pack,
     restored_record,
+    summarize,
     unpack,
 )
 from trioquorum.tree.table import DIRTY_MAX, READ_CACHE_MAX, NodeTable
@@ -33,7 +35,7 @@ PARENTS, CHILDREN = 10, 1000
     DATA,
     st.tuples(LONGS, LONGS, LONGS, LONGS, INTS, INTS, INTS, st.sampled_from((0, 7, CONTAINER_OWNER)), LONGS),
     st.sampled_from((-1, 1, ACL_IDS - 1, -ACL_IDS)),
-    INTS,
+    st.sampled_from((0, 1, 2**31 - 1, 2**31, 2**32 - 1)),
 )
 def test_pack_unpack_round_trip(data: bytes | None, stat: tuple[int, ...], acl: int, digest: int) -> None:
     owner, cversion = stat[7], stat[5]
@@ -44,6 +46,7 @@ def test_pack_unpack_round_trip(data: bytes | None, stat: tuple[int, ...], acl: 
     again = unpack(leaf, Owners())
     assert again == node
     assert again.data == data
+    assert summarize(leaf) == summarize(node) == (acl, digest, owner, len(data or b""))
     assert PERSISTED.unpack(persisted_stat(again)) == stat
 
 
@@ -74,6 +77,13 @@ def _created() -> Iterator[tuple[str, int]]:
             yield f"/p{parent}/n{child}", next(zxids)
 
 
+def _change_other_nodes(tree: DataTree) -> None:
+    """Change enough nodes that every node changed before is packed."""
+    for number in range(DIRTY_MAX + 1):
+        tree.create(f"/other{number}", b"", None, 0, -1, 1, 1)
+        tree.set_data(f"/other{number}", b"new", 1, 2, 2)
+
+
 def test_million_small_nodes_fit_in_250_mib() -> None:
     tree = DataTree()
     tracemalloc.start()
@@ -100,6 +110,17 @@ def test_changed_nodes_are_repacked() -> None:
     assert {"/p0", "/p0/n9"} <= tree.nodes.keys()
 
 
+def test_ephemerals_are_packed_and_can_be_deleted() -> None:
+    tree = DataTree()
+    tree.create("/e", b"data", None, 7, -1, 1, 1)
+    _change_other_nodes(tree)
+    assert isinstance(tree.nodes.packed("/e"), bytes)
+    size = tree.data_bytes
+    assert tree.delete("/e", 3) == 0
+    assert (tree.ephemerals, tree.data_bytes) == ({}, size - len("/edata"))
+    assert tree.digest == sum(node_digest(path, node) for path, node in tree.nodes.items())
+
+
 def test_node_is_packed_after_losing_its_children() -> None:
     tree = DataTree()
     for zxid, path in enumerate(("/a", "/a/b", "/a/b/c"), 1):
@@ -107,6 +128,7 @@ def test_node_is_packed_after_losing_its_children() -> None:
     before = tree.digest
     tree.delete("/a/b/c", 4)
     assert tree.digest != before
+    _change_other_nodes(tree)
     siblings = tree.nodes["/a"].children
     assert isinstance(siblings, dict)
     assert isinstance(siblings["/a/b"], bytes)
@@ -150,6 +172,8 @@ def test_change_to_evicted_node_copy_is_kept() -> None:
     tree.nodes.changed("/n1", early)
     assert tree.nodes["/n1"] is early
     assert tree.digest
+    assert tree.nodes["/n1"].cversion == 7
+    _change_other_nodes(tree)
     assert tree.nodes["/n1"].cversion == 7
     tree.delete("/n1", READ_CACHE_MAX + 3)
     assert tree.nodes.get("/n1") is None

@@ -25,9 +25,9 @@ import msgspec
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import EAGER_CHECKSUM_BYTES, checksum_in_slices
-from trioquorum.tree.node import NodeRecord, ttl_owner
+from trioquorum.tree.node import NodeRecord, new_record, record_stat, ttl_owner
 from trioquorum.tree.paths import parent_of
-from trioquorum.tree.quotas import count_in_slices, stats_target
+from trioquorum.tree.quotas import QUOTA_PREFIX, count_in_slices, stats_target
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import is_long as is_long_record
 from trioquorum.wire.records import CONTAINER_OWNER, Op
@@ -58,7 +58,8 @@ _RECONFIG: Final = int(Op.RECONFIG)
 class Applied(msgspec.Struct, gc=False):
     """The result of applying a transaction: error code, type, path and node record, or the results of a multi.
 
-    For a reconfig, ``data`` is the text of the new configuration.
+    For a reconfig, ``data`` is the text of the new configuration. A create has no ``record``, because few replies need
+    its stat: ``stat`` derives that from ``data``, the ``header`` of the transaction and the ephemeral's ``session``.
     """
 
     err: int
@@ -67,6 +68,15 @@ class Applied(msgspec.Struct, gc=False):
     record: NodeRecord | None = None
     parts: "list[Applied] | None" = None
     data: bytes | None = None
+    header: TxnHeader | None = None
+    session: int = 0
+
+    def stat(self) -> bytes:
+        """Return the node's stat right after the change, or empty bytes if the result has none."""
+        if self.record is not None:
+            return record_stat(self.record)
+        header = self.header
+        return b"" if header is None else record_stat(new_record(self.data, header.zxid, header.time_ms, self.session))
 
 
 def apply_txn(tree: DataTree, txn: Txn) -> Applied:
@@ -94,9 +104,10 @@ def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> 
     if type(record) is SetDataTxn:  # Fast path: the most frequent types skip the table lookup.
         return _set_data(tree, header, kind, record)
     if type(record) is CreateTxn:
-        return _create(tree, header, kind, record)
+        return _create(tree, header, kind, record, header.session if record.ephemeral else 0)
     if type(record) is DeleteTxn:
-        return _delete(tree, header, kind, record)
+        path = record.path
+        return Applied(tree.delete(path, header.zxid), kind, path)
     if type(record) is CheckVersionTxn:
         return Applied(0, kind, record.path)
     apply = _BY_RECORD.get(type(record))
@@ -107,35 +118,30 @@ def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> 
 
 def _set_data(tree: DataTree, header: TxnHeader, kind: int, record: SetDataTxn) -> Applied:
     path, data = record.path, record.data
-    err = tree.set_data(path, data, record.version, header.zxid, header.time_ms)
-    if err:
-        return Applied(err, kind, path)
-    return Applied(0, kind, path, tree.nodes[path].record, None, data if kind == _RECONFIG else None)
-
-
-def _create(tree: DataTree, header: TxnHeader, kind: int, record: CreateTxn) -> Applied:
-    return _create_node(tree, header, kind, record, header.session if record.ephemeral else 0)
+    stored = tree.set_data(path, data, record.version, header.zxid, header.time_ms)
+    if stored is None:
+        return Applied(Code.NONODE, kind, path)
+    return Applied(0, kind, path, stored, None, data if kind == _RECONFIG else None)
 
 
 def _create_container(tree: DataTree, header: TxnHeader, kind: int, record: CreateContainerTxn) -> Applied:
-    return _create_node(tree, header, kind, record, CONTAINER_OWNER)
+    return _create(tree, header, kind, record, CONTAINER_OWNER)
 
 
 def _create_ttl(tree: DataTree, header: TxnHeader, kind: int, record: CreateTtlTxn) -> Applied:
-    return _create_node(tree, header, kind, record, ttl_owner(record.ttl))
+    return _create(tree, header, kind, record, ttl_owner(record.ttl))
 
 
-def _create_node(
+def _create(
     tree: DataTree, header: TxnHeader, kind: int, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int
 ) -> Applied:
-    path = record.path
-    err = tree.create(path, record.data, record.acl, owner, record.parent_cversion, header.zxid, header.time_ms)
-    # The reply to a plain create, the most frequent kind, contains only the path. A multi logs create2 as create.
-    return Applied(err, kind, path, None if err or header.type == _CREATE else tree.nodes[path].record)
-
-
-def _delete(tree: DataTree, header: TxnHeader, kind: int, record: DeleteTxn) -> Applied:
-    return Applied(tree.delete(record.path, header.zxid), kind, record.path)
+    path, data = record.path, record.data
+    err = tree.create(path, data, record.acl, owner, record.parent_cversion, header.zxid, header.time_ms)
+    if err or header.type == _CREATE:  # The reply to a plain create has only the path. A multi logs create2 as create.
+        return Applied(err, kind, path)
+    if path.startswith(QUOTA_PREFIX):  # The tree rewrites the data of a quota's stats node as it creates it.
+        return Applied(0, kind, path, tree.nodes[path].record)
+    return Applied(0, kind, path, None, None, data, header, tree.owners.owner_session(owner) if owner else 0)
 
 
 def _set_acl(tree: DataTree, header: TxnHeader, kind: int, record: SetAclTxn) -> Applied:

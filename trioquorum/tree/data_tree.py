@@ -31,15 +31,17 @@ from trioquorum.tree.node import (
     STAT_BYTES,
     DataAndStat,
     Node,
+    NodeRecord,
     Owners,
     ShardedChildren,
+    StoredNode,
     client_cversion,
-    data_length,
     get_tail,
     new_record,
     pzxid_of,
     restored_record,
     set_tail,
+    summarize,
 )
 from trioquorum.tree.paths import CONFIG, QUOTA, ROOT, SYSTEM, parent_of
 from trioquorum.tree.table import NodeTable
@@ -150,7 +152,7 @@ class DataTree:
         path = path or ROOT
         parent = None
         if path != ROOT:
-            parent = self.nodes.parent(path)
+            parent = self.nodes.as_parent(parent_of(path))
             if parent is None:
                 raise CorruptSnapshot(f"{path} has no parent")
         self.acls.restore_reference(acl)
@@ -180,7 +182,7 @@ class DataTree:
         self.acls.drop_unused()
         quotas.load(self.nodes, self.quotas)
 
-    # Changes, one per kind of transaction; each returns a result code
+    # Changes, one per kind of transaction; each returns a result code, except ``set_data``
 
     def create(
         self,
@@ -194,8 +196,9 @@ class DataTree:
     ) -> int:
         """Add a node. The parent takes ``parent_cversion`` (−1: increment) and the zxid, unless its own are newer."""
         nodes = self.nodes
-        parent = nodes.parent(path)
-        if parent is None:
+        parent_path = parent_of(path)
+        parent = nodes.as_parent(parent_path)
+        if parent is None or path == ROOT:
             return Code.NONODE
         # Add the ACL to the map before the node to the tree: a snapshot writes them in this order.
         acl_id = self.acls.acquire(acl)
@@ -204,10 +207,9 @@ class DataTree:
             record = new_record(data, zxid, time_ms, self.owners.owner_session(owner))
             if isinstance(record, DataAndStat):
                 record = self._with_data(path, record.data, record.stat)
-            is_new = nodes.add(parent, path, Node(record, acl_id, None, owner))
+            is_new = nodes.add_dirty(parent, path, Node(record, acl_id, None, owner))
         else:
             is_new = nodes.add_new(parent, path, data, acl_id, zxid, time_ms)
-        parent_path = parent_of(path)
         if not is_new:
             # Replay over a fuzzy snapshot: the node exists, but its ACL and its parent's counters may be older.
             existing = nodes[path]
@@ -230,32 +232,30 @@ class DataTree:
     def delete(self, path: str, zxid: int, *, more: bool = False) -> int:
         """Remove a node and advance its parent's pzxid. With ``more``, the next sibling's delete updates it."""
         nodes = self.nodes
-        parent = nodes.parent(path)
-        if parent is None:
-            return Code.NONODE
-        node = nodes.get(path)
-        if node is not None:
-            if node.children is not None:
-                # Replay over a fuzzy snapshot: these were created later and will be recreated.
-                self._remove_descendants(node)
-            self._remove_node(parent, path, node)
         parent_path = parent_of(path)
+        parent = nodes.as_parent(parent_path)
+        if parent is None or path == ROOT:
+            return Code.NONODE
+        stored = nodes.child(parent, path)
+        acl_id = OPEN_ACL_ID if stored is None else self._remove_node(parent, path, stored)
         if not more:
-            _update_child_stat(parent, max(zxid, pzxid_of(parent)))
+            pzxid = pzxid_of(parent)
+            _update_child_stat(parent, zxid if zxid > pzxid else pzxid)  # noqa: FURB136 - faster than max()
             nodes.changed(parent_path, parent)
-        if node is None:
+        if stored is None:
             return Code.NONODE
         watches = self.watches
         if watches.data.by_path or watches.child.by_path:
-            watches.deleted(path, parent_path, zxid, self.acls.get(node.acl), self.acls.get(parent.acl))
-        self.acls.release(node.acl)
+            watches.deleted(path, parent_path, zxid, self.acls.get(acl_id), self.acls.get(parent.acl))
+        if acl_id != OPEN_ACL_ID:
+            self.acls.release(acl_id)
         return 0
 
-    def set_data(self, path: str, data: bytes | None, version: int, zxid: int, time_ms: int) -> int:
-        """Replace a node's data; ``version`` is the new data version."""
+    def set_data(self, path: str, data: bytes | None, version: int, zxid: int, time_ms: int) -> NodeRecord | None:
+        """Replace a node's data and data version. Return its new record, or None if the node does not exist."""
         node = self.nodes.get(path)
         if node is None:
-            return Code.NONODE
+            return None
         record = node.record
         tail = record if isinstance(record, bytes) else record.stat
         at = len(tail) - STAT_BYTES
@@ -279,11 +279,11 @@ class DataTree:
         write_i32_be(out, read_i32_be(tail, at + 56))
         write_i64_be(out, read_i64_be(tail, at + 60))
         tail = out.getvalue()
-        node.record = tail if data is None or length <= INLINE_MAX else self._with_data(path, data, tail)
+        node.record = record = tail if data is None or length <= INLINE_MAX else self._with_data(path, data, tail)
         self.nodes.changed(path, node)
         if self.watches.data.by_path:
             self.watches.changed(path, zxid, self.acls.get(node.acl))
-        return 0
+        return record
 
     def set_acl(self, path: str, acl: Sequence[Acl] | None, version: int) -> int:
         """Replace a node's ACL; ``version`` is the new aversion."""
@@ -352,16 +352,21 @@ class DataTree:
         _update_child_stat(parent, zxid)
         self.nodes.changed(path, parent)
 
-    def _remove_node(self, parent: Node, path: str, node: Node) -> None:
-        self.nodes.remove(parent, path, node)
+    def _remove_node(self, parent: Node, path: str, stored: StoredNode) -> int:
+        """Remove a node from the table and the indexes, and return its ACL id, which the caller must release."""
+        if not isinstance(stored, bytes) and stored.children is not None:
+            # Replay over a fuzzy snapshot: these were created later and will be recreated.
+            self._remove_descendants(stored)
+        acl_id, digest, owner, length = summarize(stored)
+        self.nodes.remove(parent, path, stored, digest)
         if self.child_lists.by_path:
             self.child_lists.invalidate(parent_of(path))
-        length = data_length(node)
         self.data_bytes -= len(path) + length
-        if node.owner:
-            self._unindex_owned(path, node.owner)
+        if owner:
+            self._unindex_owned(path, owner)
         if self.quotas:
             quotas.removed(self.nodes, self.quotas, path, length)
+        return acl_id
 
     def _remove_descendants(self, node: Node) -> None:
         """Remove all descendants of a node; the subtree may be incomplete."""
@@ -375,8 +380,7 @@ class DataTree:
                 if child.children is not None:
                     parents.append(child)
         for parent, path, child in reversed(found):
-            self._remove_node(parent, path, child)
-            self.acls.release(child.acl)
+            self.acls.release(self._remove_node(parent, path, child))
 
 
 TreeFactory = Callable[[], DataTree]

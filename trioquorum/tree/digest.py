@@ -21,7 +21,7 @@ from trioquorum.tree.node import DataAndStat, Node
 from trioquorum.tree.paths import ROOT
 from trioquorum.wire.long_txn import BYTES_PER_SLICE
 
-VERSION = 2
+VERSION: Final = 2
 
 EXCLUDED_PREFIX: Final = "/zookeeper/"
 """Nodes under this prefix are excluded from the digest, because peers modify them outside transactions."""
@@ -30,13 +30,7 @@ EAGER_CHECKSUM_BYTES: Final = 16 << 10
 """Data of this length or more is checksummed on arrival: deferring it for many such nodes would make the digest slow.
 """
 
-_SIGN: Final = 1 << 31
 _NO_VERSIONS_NOR_OWNER: Final = bytes(20)
-
-
-def signed(digest: int) -> int:
-    """Reinterpret a 32-bit checksum as a signed integer."""
-    return digest if digest < _SIGN else digest - 2 * _SIGN
 
 
 def new_digest(path: str, data: bytes | None, zxid: int, time_ms: int) -> int:

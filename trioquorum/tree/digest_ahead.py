@@ -46,7 +46,7 @@ from trioquorum.wire.txn import (
 )
 
 
-def is_cheap_to_predict(tree: DataTree, txns: Iterable[Txn]) -> bool:
+def is_cheap_to_predict(tree: DataTree, txns: list[Txn]) -> bool:
     """Return whether ``predict_digest`` would take at most a few milliseconds.
 
     It takes longer for thousands of operations, for large data, and for closing a session with thousands of ephemerals.
@@ -54,13 +54,13 @@ def is_cheap_to_predict(tree: DataTree, txns: Iterable[Txn]) -> bool:
     data_bytes = 0
     for txn in txns:
         record = txn.record
-        if is_long(record):
-            return False
         if type(record) is CloseSessionTxn:
-            if len(tree.ephemerals.get(txn.header.session, ())) > PARTS_PER_SLICE:
+            if is_long(record) or len(tree.ephemerals.get(txn.header.session, ())) > PARTS_PER_SLICE:
                 return False
         elif type(record) is not MultiTxn:
             data_bytes += len(record_data(record))
+        elif is_long(record):
+            return False
     return data_bytes <= BYTES_PER_SLICE
 
 
@@ -128,33 +128,37 @@ class _Overlay:
         self.nodes: dict[str, _Node | None] = {}
 
     def digest(self) -> int:
-        return self.rest + sum([node.digest(path) for path, node in self.nodes.items() if node is not None])
+        digest = self.rest
+        for path, node in self.nodes.items():
+            if node is not None:
+                digest += node.digest(path)
+        return digest
 
     def apply(self, header: TxnHeader, record: Record) -> None:
-        match record:
-            case SetDataTxn(path, data, version):
-                if not path.startswith(EXCLUDED_PREFIX):
-                    node = self._node(path)
-                    node.data, node.version = _stored_data(data), version
-                    node.mzxid, node.mtime = header.zxid, header.time_ms
-            case CreateTxn():
-                self._create(header, record, header.session if record.ephemeral else 0)
-            case DeleteTxn(path):
+        # Not ``match``: a class pattern costs as much as the rest of this method.
+        if type(record) is SetDataTxn:
+            path = record.path
+            if not path.startswith(EXCLUDED_PREFIX):
+                node = self._node(path)
+                node.data, node.version = _stored_data(record.data), record.version
+                node.mzxid, node.mtime = header.zxid, header.time_ms
+        elif type(record) is CreateTxn:
+            self._create(header, record, header.session if record.ephemeral else 0)
+        elif type(record) is DeleteTxn:
+            self._delete(header.zxid, record.path)
+        elif type(record) is CloseSessionTxn:
+            for path in record.paths or self._session_ephemerals(header.session):
                 self._delete(header.zxid, path)
-            case CloseSessionTxn(paths):
-                for path in paths or self._session_ephemerals(header.session):
-                    self._delete(header.zxid, path)
-            case CreateContainerTxn():
-                self._create(header, record, CONTAINER_OWNER)
-            case CreateTtlTxn():
-                self._create(header, record, ttl_owner(record.ttl))
-            case SetAclTxn(path, _, version):
-                if not path.startswith(EXCLUDED_PREFIX):
-                    self._node(path).aversion = version
-            case MultiTxn(parts):
-                if not has_failed(record):
-                    for part in parts or ():
-                        self.apply(header, decode_part(part))
+        elif type(record) is CreateContainerTxn:
+            self._create(header, record, CONTAINER_OWNER)
+        elif type(record) is CreateTtlTxn:
+            self._create(header, record, ttl_owner(record.ttl))
+        elif type(record) is SetAclTxn:
+            if not record.path.startswith(EXCLUDED_PREFIX):
+                self._node(record.path).aversion = record.version
+        elif type(record) is MultiTxn and not has_failed(record):
+            for part in record.txns or ():
+                self.apply(header, decode_part(part))
 
     def _create(self, header: TxnHeader, record: CreateTxn | CreateContainerTxn | CreateTtlTxn, owner: int) -> None:
         path, zxid, time_ms = record.path, header.zxid, header.time_ms
@@ -186,7 +190,8 @@ class _Overlay:
         if node is not None:
             return node
         known = self.tree.nodes[path]
-        self.rest -= known.digest
+        digest: int = known.digest
+        self.rest -= digest
         tail = get_tail(known)
         at = len(tail) - STAT_BYTES
         node = self.nodes[path] = _Node(

@@ -7,15 +7,15 @@ anyway, and a second table of a million paths costs a hundred megabytes.
 Most nodes have no children and small data, and are packed into one ``bytes`` (``tree/node.py``). So ``get`` may return
 a copy, and a caller that modifies a node must call ``changed``. Two caches keep nodes in use unpacked:
 
-- modified nodes, until the digest is requested or ``DIRTY_MAX`` nodes have changed, so that a node that changes many
-  times in a row is hashed and packed once;
+- modified nodes, until ``DIRTY_MAX`` nodes have changed, so that a node that changes many times in a row is packed
+  once. It is hashed only when the digest is requested, or when it is packed;
 - the last ``READ_CACHE_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
 """
 
 from collections.abc import Iterator, KeysView, Mapping
 from typing import Final, cast
 
-from trioquorum.tree.digest import new_digest, node_digest, signed
+from trioquorum.tree.digest import new_digest, node_digest
 from trioquorum.tree.node import (
     ACL_IDS,
     UNSHARDED_CHILDREN_MAX,
@@ -28,10 +28,10 @@ from trioquorum.tree.node import (
     pack,
     unpack,
 )
-from trioquorum.tree.paths import ROOT
+from trioquorum.tree.paths import ROOT, parent_of
 
 DIRTY_MAX: Final = 1024
-"""When more nodes than this are dirty, they are hashed and packed even if the digest has not been requested."""
+"""When more nodes than this are dirty, they are hashed and packed."""
 
 READ_CACHE_MAX: Final = 4096
 """Capacity of the cache of unpacked nodes that were read recently."""
@@ -40,7 +40,7 @@ READ_CACHE_MAX: Final = 4096
 class NodeTable:
     """All nodes by path, with a dict-like read interface. Iteration yields parents before their children."""
 
-    __slots__ = ("_count", "_dirty", "_keeps_digest", "_owners", "_parents", "_read_cache", "_sum")
+    __slots__ = ("_count", "_dirty", "_keeps_digest", "_owners", "_parents", "_read_cache", "_sum", "_unhashed")
 
     def __init__(self, owners: Owners, *, keeps_digest: bool) -> None:
         self._owners = owners
@@ -48,9 +48,9 @@ class NodeTable:
         self._sum = 0
         self._count = 0
         self._dirty: dict[str, Node] = {}
+        self._unhashed: dict[str, Node] = {}  # the dirty nodes whose checksum is out of date
         self._read_cache: dict[str, Node] = {}
-        # Nodes with children, keyed by their children's path up to the last slash; "" is the root.
-        self._parents: dict[str, Node] = {}
+        self._parents: dict[str, Node] = {}  # the root, the nodes with children, and dirty nodes that had some
 
     def __len__(self) -> int:
         return self._count
@@ -65,7 +65,7 @@ class NodeTable:
         return isinstance(path, str) and self._find(path) is not None
 
     def __getitem__(self, path: str) -> Node:
-        node = self._dirty.get(path) or self.get(path)  # Most callers have just changed the node.
+        node = self.get(path)
         if node is None:
             raise KeyError(path)
         return node
@@ -107,7 +107,7 @@ class NodeTable:
         return self._find(path) if node is None else node
 
     def _find(self, path: str) -> StoredNode | None:
-        parent = self._parents.get(path[: path.rfind("/")])
+        parent = self._parents.get(path[: path.rfind("/")] or ROOT)
         if parent is None or path == ROOT:
             return parent
         children = parent.children
@@ -115,25 +115,32 @@ class NodeTable:
             return children.get(path)
         return None if children is None else children.get(path)
 
-    def parent(self, path: str) -> Node | None:
-        """Return the parent of ``path``, for adding or removing that child; None if there is no parent."""
-        above = path[: path.rfind("/")]
-        if not above:
-            return None if path == ROOT else self._parents.get(above)
-        parent = self._parents.get(above)
+    def as_parent(self, path: str) -> Node | None:
+        """Return the node at ``path`` for adding or removing a child; None if it does not exist."""
+        parent = self._parents.get(path)
         if parent is None:
-            parent = self.get(above)
+            parent = self.get(path)
             if parent is not None:
-                self._replace(above, parent)
-                self._parents[above] = parent
+                self._replace(path, parent)
+                self._parents[path] = parent
         return parent
+
+    def child(self, parent: Node, path: str) -> StoredNode | None:
+        """Like ``packed``, for a node whose parent is known."""
+        node = self._dirty.get(path)
+        if node is not None:
+            return node
+        children = parent.children
+        if isinstance(children, ShardedChildren):
+            return children.get(path)
+        return None if children is None else children.get(path)
 
     def add_new(self, parent: Node, path: str, data: bytes | None, acl: int, zxid: int, time_ms: int) -> bool:
         """Fast path of ``add`` for the common case: a newly created node with no owner and small data."""
         if acl >= ACL_IDS:
             return self.add(parent, path, Node(new_record(data, zxid, time_ms), acl))
         digest = new_digest(path, data, zxid, time_ms) if self._keeps_digest else 0
-        if not self._insert(parent, path, new_leaf(data, acl, signed(digest), zxid, time_ms)):
+        if not self._insert(parent, path, new_leaf(data, acl, digest, zxid, time_ms)):
             return False
         self._sum += digest
         return True
@@ -141,16 +148,23 @@ class NodeTable:
     def add(self, parent: Node | None, path: str, node: Node) -> bool:
         """Add a node below its parent (None for the root); return False and change nothing if the path exists."""
         digest = node_digest(path, node) if self._keeps_digest else 0
-        node.signed_digest = signed(digest)
+        node.digest = digest
         if parent is not None:
             if not self._insert(parent, path, pack(node) or node):
                 return False
         elif self._parents:
             return False
         else:
-            self._parents[""] = node
+            self._parents[ROOT] = node
             self._count = 1
         self._sum += digest
+        return True
+
+    def add_dirty(self, parent: Node, path: str, node: Node) -> bool:
+        """Like ``add``, but defer hashing and packing, which a short-lived node never needs."""
+        if not self._insert(parent, path, node):
+            return False
+        self.changed(path, node)
         return True
 
     def _insert(self, parent: Node, path: str, stored: StoredNode) -> bool:
@@ -168,14 +182,14 @@ class NodeTable:
         return True
 
     def _replace(self, path: str, stored: StoredNode) -> None:
-        children = self._parents[path[: path.rfind("/")]].children
+        children = self._parents[parent_of(path)].children
         if isinstance(children, ShardedChildren):
             children.replace(path, stored)
         elif children is not None:
             children[path] = stored
 
-    def remove(self, parent: Node, path: str, node: Node) -> None:
-        """Remove a childless node from its parent."""
+    def remove(self, parent: Node, path: str, stored: StoredNode, digest: int) -> None:
+        """Remove a childless node, whose checksum is ``digest``, from its parent."""
         children = parent.children
         if isinstance(children, ShardedChildren):
             children.remove(path)
@@ -183,39 +197,45 @@ class NodeTable:
             del children[path]
         if not children:
             parent.children = None
-        _discard(self._dirty, path)
         _discard(self._read_cache, path)
-        _discard(self._parents, path)
-        self._sum -= node.digest
+        if not isinstance(stored, bytes):
+            _discard(self._dirty, path)
+            _discard(self._unhashed, path)
+            _discard(self._parents, path)
+        self._sum -= digest
         self._count -= 1
 
     def changed(self, path: str, node: Node) -> None:
         """Mark ``node``, which is stored at ``path``, as modified."""
-        self._dirty[path] = node
-        if path in self._read_cache:
-            del self._read_cache[path]
-        if len(self._dirty) > DIRTY_MAX:
-            self._flush_dirty()
+        if self._unhashed.get(path) is not node:
+            self._dirty[path] = self._unhashed[path] = node
+            if len(self._dirty) > DIRTY_MAX:
+                self._pack_dirty()
 
     @property
     def digest(self) -> int:
         """The sum of all node checksums. It never overflows: even 2³¹ of them stay below 2⁶³."""
-        if self._dirty:
-            self._flush_dirty()
+        if self._unhashed:
+            self._hash_dirty()
         return self._sum
 
-    def _flush_dirty(self) -> None:
+    def _hash_dirty(self) -> None:
+        if self._keeps_digest:
+            for path, node in self._unhashed.items():
+                old: int = node.digest
+                new = node_digest(path, node)
+                self._sum += new - old
+                node.digest = new
+        self._unhashed.clear()
+
+    def _pack_dirty(self) -> None:
+        self._hash_dirty()
         for path, node in self._dirty.items():
-            if self._keeps_digest:
-                digest = node_digest(path, node)
-                self._sum += digest - node.digest
-                node.signed_digest = signed(digest)
+            if path in self._read_cache:  # It may hold an older copy.
+                self._read_cache[path] = node
             if node.children is None and path != ROOT:
                 _discard(self._parents, path)
-                packed = pack(node)
-                self._replace(path, packed or node)
-                if packed is not None and len(self._read_cache) < READ_CACHE_MAX:
-                    self._read_cache[path] = node
+                self._replace(path, pack(node) or node)
         self._dirty.clear()
 
 
