@@ -14,7 +14,7 @@ ROOT: Final = "/"
 SYSTEM: Final = "/zookeeper"
 QUOTA: Final = "/zookeeper/quota"
 CONFIG: Final = "/zookeeper/config"
-SPECIAL = frozenset({ROOT, SYSTEM, QUOTA, CONFIG})
+SPECIAL: Final = frozenset({ROOT, SYSTEM, QUOTA, CONFIG})
 """Paths that no client may delete."""
 
 _ILLEGAL = re.compile(

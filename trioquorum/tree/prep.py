@@ -45,7 +45,7 @@ from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
 from trioquorum.wire.client import decode_create, decode_path_version, decode_set_data, iter_multi_ops
 from trioquorum.wire.jute import Record
-from trioquorum.wire.long_txn import encode_in_slices, is_long
+from trioquorum.wire.long_txn import BYTES_PER_SLICE, encode_in_slices, is_long
 from trioquorum.wire.records import (
     CONTAINER_OWNER,
     OPEN_ACL_LIST,
@@ -163,10 +163,9 @@ class PendingChanges:
     def mark_proposed(self, zxid: int) -> None:
         """Assign ``zxid`` to the changes of the current request, which has been proposed."""
         steps = self._steps
-        for at in range(self._proposed, len(steps)):
-            step = steps[at]
+        for step in steps[self._proposed :]:
+            step.zxid = zxid
             before, change = step.before, step.change
-            step.zxid, step.before = zxid, None
             if before is not None and before.owner and before.owner != change.owner:
                 self._forget_ephemeral(step.path, self._tree.owners.owner_session(before.owner))
             if change.owner and change.exists and (session := self._tree.owners.owner_session(change.owner)):
@@ -383,7 +382,8 @@ def create(
     """Prepare a create, create2, createContainer or createTTL."""
     flags, data = body.flags, body.data
     ttl_ms = body.ttl if type(body) is CreateTtlRequest else _NO_TTL
-    if (flags and flags not in _PLAIN_FLAGS) or op not in (_CREATE, _CREATE2):
+    plain = op in (_CREATE, _CREATE2)
+    if not plain or (flags and flags not in _PLAIN_FLAGS):
         check_create_mode(op, flags, ttl_ms, extended_types=checks.options.extended_types)
     checks.sessions.check(request.session, request.owner)
     ephemeral = flags != 0 and flags in _EPHEMERAL_FLAGS
@@ -413,7 +413,7 @@ def create(
     checks.growth.admit(NODE_BYTES + len(path) + data_bytes + (0 if acl is OPEN_ACL_LIST else acl_bytes(acl)))
     cversion = parent.cversion + 1 if parent.cversion != INT_MAX else INT_MIN
     record: CreateTxn | CreateContainerTxn | CreateTtlTxn
-    if op in (_CREATE, _CREATE2):
+    if plain:
         owner = request.session if ephemeral else 0
         record = CreateTxn(path, data, acl, ephemeral, cversion)
     elif op == Op.CREATE_CONTAINER:
@@ -609,7 +609,7 @@ class Prep:
         self.on_too_long = on_too_long
         self.members = members
         self.zxid = 0
-        self.operations: list[Operation] | None = None  # of the multi that has just succeeded
+        self.operations: list[Operation] | None = None  # of the short multi that has just succeeded
 
     def prepare(self, request: WriteRequest, zxid: int, time_ms: int) -> Txn:
         """Return the transaction for a request, or an error transaction if it fails. Client errors never raise."""
@@ -618,14 +618,14 @@ class Prep:
         record: Record
         try:
             if kind == _SET_DATA:  # Fast path: the two most frequent types skip the table lookup.
-                record = set_data(checks, request, kind, decode_set_data(request.body))
+                record = set_data(checks, request, kind, decode_set_data(request.body)[0])
             elif kind == _CREATE:
-                record = create(checks, request, kind, decode_create(request.body))
+                record = create(checks, request, kind, decode_create(request.body)[0])
             elif kind in _SLICED_OPS:
                 return next(txn for txn in self.prepare_in_slices(request, zxid, time_ms) if txn is not None)
             elif (known := _NODE_OPS.get(kind)) is not None:
                 decode, prepare = known
-                record = prepare(checks, request, kind, decode(request.body))
+                record = prepare(checks, request, kind, decode(request.body)[0])
             else:
                 self.zxid = zxid
                 record = _OTHER_OPS.get(kind, _unimplemented)(self, request)
@@ -657,11 +657,9 @@ class Prep:
             self.checks.pending.catch_up()
             assert record is not None
             txn = Txn(TxnHeader(request.session, request.cxid, zxid, time_ms, kind), record)
-        if is_long(txn.record, self.checks.tree.slice_write_nodes):
+        txn.operations, self.operations = self.operations, None
+        if txn.operations is None and is_long(txn.record, self.checks.tree.slice_write_nodes):
             txn.encoded = yield from encode_in_slices(txn)
-        else:
-            txn.operations = self.operations
-        self.operations = None
         yield txn
 
     def _fail_request(self, request: WriteRequest, failure: Exception) -> ErrorTxn:
@@ -695,15 +693,18 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             yield None
     done: list[SubTxn] = []
     size = 0
+    slice_end = per_slice
     for part in parts:
-        if done and len(done) % per_slice == 0:
+        if len(done) == slice_end:
+            slice_end += per_slice
             yield None
         if size > bytes_max:
             # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the peer
             # links.
             raise RequestTooLong(Code.BADARGUMENTS)
+        kind = part.type
         try:
-            part.record = _prepare_operation(checks, request, part.type, part.record)
+            part.record = record = _prepare_operation(checks, request, kind, part.record)
         except RequestFailed as failure:
             if failure.code is Code.SESSIONMOVED:
                 raise
@@ -712,10 +713,11 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
             later = SubTxn(Op.ERROR, ErrorTxn(Code.RUNTIMEINCONSISTENCY).encode())
             yield MultiTxn(done + [later] * (len(parts) - len(done)))
             return
-        data = encode_record(part.record)
+        data = encode_record(record)
         size += len(data)
-        done.append(SubTxn(part.type, data))
-    prep.operations = parts
+        done.append(SubTxn(kind, data))
+    if len(parts) <= per_slice and size <= BYTES_PER_SLICE:
+        prep.operations = parts
     yield MultiTxn(done)
 
 
@@ -798,12 +800,14 @@ def _unimplemented(prep: Prep, request: WriteRequest) -> Record:
     raise RequestFailed(Code.UNIMPLEMENTED)
 
 
-_NODE_OPS: dict[int, tuple[Callable[[bytes], Record], Callable[[WriteChecks, WriteRequest, int, Any], Record]]] = {
+_Decoder = Callable[[bytes], tuple[Record, int]]
+
+_NODE_OPS: Final[dict[int, tuple[_Decoder, Callable[[WriteChecks, WriteRequest, int, Any], Record]]]] = {
     Op.CREATE2: (decode_create, create),
     Op.CREATE_CONTAINER: (decode_create, create),
-    Op.CREATE_TTL: (CreateTtlRequest.decode, create),
+    Op.CREATE_TTL: (CreateTtlRequest.decode_from, create),
     Op.DELETE: (decode_path_version, delete),
-    Op.SET_ACL: (SetAclRequest.decode, set_acl),
+    Op.SET_ACL: (SetAclRequest.decode_from, set_acl),
 }
 
 _OTHER_OPS: dict[int, Callable[[Prep, WriteRequest], Record]] = {
@@ -813,7 +817,7 @@ _OTHER_OPS: dict[int, Callable[[Prep, WriteRequest], Record]] = {
     Op.ERROR: _refuse_moved,
 }
 
-_SLICED_OPS: dict[int, Callable[[Prep, WriteRequest, int], Iterator[Record | None]]] = {
+_SLICED_OPS: Final[dict[int, Callable[[Prep, WriteRequest, int], Iterator[Record | None]]]] = {
     Op.MULTI: _multi,
     Op.CLOSE_SESSION: _close_session,
 }

@@ -7,7 +7,7 @@ from typing import Final
 from librt.strings import BytesWriter, read_i32_be, write_i32_be, write_i64_be
 
 from trioquorum.errors import Code, PeerProtocolError
-from trioquorum.wire.fields import decode_buffer, decode_text, encode_text, length_at
+from trioquorum.wire.fields import decode_text, decode_text_and_buffer, encode_text
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import (
     OPEN_ACL_BYTES,
@@ -35,6 +35,7 @@ _LENGTH = Struct(">i")
 _EVENT = Struct(">iiqiii")
 _REPLY_HEADER_BYTES: Final = 16
 _EVENT_HEAD_BYTES: Final = 24
+_OPEN_ACL_LENGTH: Final = len(OPEN_ACL_BYTES)
 _PASSWORD_SALT = 0xB3415C00
 MULTI_END: Final = MultiHeader(-1, True, -1).encode()
 """Terminates the operations of a multi request and the results of its reply."""
@@ -92,51 +93,43 @@ def decode_path_watch(body: bytes, at: int = 0) -> tuple[str, bool]:
     return path, body[at] != 0
 
 
-def decode_create(body: bytes) -> CreateRequest:
-    """Decode the body of create, create2 and createContainer.
+def decode_create(body: bytes, start: int = 0) -> tuple[CreateRequest, int]:
+    """Decode the body of create, create2 or createContainer; return it and the offset after it.
 
     Raises:
         PeerProtocolError: the body is truncated.
     """
-    return _decode_create_at(body, 0)[0]
-
-
-def decode_set_data(body: bytes) -> SetDataRequest:
-    """Decode the body of setData.
-
-    Raises:
-        PeerProtocolError: the body is truncated.
-    """
-    return _decode_set_data_at(body, 0)[0]
-
-
-def decode_path_version(body: bytes) -> PathVersionRequest:
-    """Decode the body of delete.
-
-    Raises:
-        PeerProtocolError: the body is truncated.
-    """
-    return _decode_path_version_at(body, 0)[0]
-
-
-def _decode_create_at(body: bytes, start: int) -> tuple[CreateRequest, int]:
-    path, at = decode_text(body, start)
-    data, at = decode_buffer(body, at)
-    acl_end = at + len(OPEN_ACL_BYTES)
-    if body[at:acl_end] != OPEN_ACL_BYTES:
+    path, data, at = decode_text_and_buffer(body, start)
+    acl_end = at + _OPEN_ACL_LENGTH
+    if body[at:acl_end] != OPEN_ACL_BYTES or acl_end + 4 > len(body):
         return CreateRequest.decode_from(body, start)
-    return CreateRequest(path, data, OPEN_ACL_LIST, length_at(body, acl_end)), acl_end + 4
+    return CreateRequest(path, data, OPEN_ACL_LIST, read_i32_be(body, acl_end)), acl_end + 4
 
 
-def _decode_set_data_at(body: bytes, start: int) -> tuple[SetDataRequest, int]:
+def decode_set_data(body: bytes, start: int = 0) -> tuple[SetDataRequest, int]:
+    """Decode the body of setData; return it and the offset after it.
+
+    Raises:
+        PeerProtocolError: the body is truncated.
+    """
+    path, data, at = decode_text_and_buffer(body, start)
+    try:
+        return SetDataRequest(path, data, read_i32_be(body, at)), at + 4
+    except IndexError:
+        raise PeerProtocolError("truncated setData: it has no version") from None
+
+
+def decode_path_version(body: bytes, start: int = 0) -> tuple[PathVersionRequest, int]:
+    """Decode the body of delete or check; return it and the offset after it.
+
+    Raises:
+        PeerProtocolError: the body is truncated.
+    """
     path, at = decode_text(body, start)
-    data, at = decode_buffer(body, at)
-    return SetDataRequest(path, data, length_at(body, at)), at + 4
-
-
-def _decode_path_version_at(body: bytes, start: int) -> tuple[PathVersionRequest, int]:
-    path, at = decode_text(body, start)
-    return PathVersionRequest(path, length_at(body, at)), at + 4
+    try:
+        return PathVersionRequest(path, read_i32_be(body, at)), at + 4
+    except IndexError:
+        raise PeerProtocolError("truncated delete or check: it has no version") from None
 
 
 def reply(xid: int, zxid: int, err: int, body: bytes = b"") -> bytes:
@@ -209,20 +202,24 @@ def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
 def iter_multi_ops(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
     """Decode the operations of a multi lazily, because there may be thousands."""
     record: Record
-    while not _is_multi_end(body, at):
+    last_header_at = len(body) - _MULTI_HEADER_BYTES
+    while at <= last_header_at:
+        if body[at + 4]:  # The header's ``done`` flag.
+            return
         op: int = read_i32_be(body, at)
         at += _MULTI_HEADER_BYTES
-        if op in _CREATES:
-            record, at = _decode_create_at(body, at)
-        elif op == _SET_DATA:
-            record, at = _decode_set_data_at(body, at)
+        if op == _SET_DATA:
+            record, at = decode_set_data(body, at)
         elif op in (_DELETE, _CHECK):
-            record, at = _decode_path_version_at(body, at)
+            record, at = decode_path_version(body, at)
+        elif op in _CREATES:
+            record, at = decode_create(body, at)
         elif op == _CREATE_TTL:
             record, at = CreateTtlRequest.decode_from(body, at)
         else:
             raise PeerProtocolError(f"operation {op} is not allowed inside a multi")
         yield op, record
+    raise PeerProtocolError("truncated MultiHeader")
 
 
 def needs_disk_space(op: int, body: bytes, at: int = 0) -> bool:
@@ -251,7 +248,9 @@ def decode_read_part(body: bytes, at: int) -> tuple[int, str | None, int]:
     Raises:
         PeerProtocolError: the body is truncated, or the operation is not getData or getChildren.
     """
-    if _is_multi_end(body, at):
+    if at + _MULTI_HEADER_BYTES > len(body):
+        raise PeerProtocolError("truncated MultiHeader")
+    if body[at + 4]:  # The header's ``done`` flag.
         return 0, None, at + _MULTI_HEADER_BYTES
     op: int = read_i32_be(body, at)
     if op not in (_GET_DATA, _GET_CHILDREN):
@@ -260,13 +259,6 @@ def decode_read_part(body: bytes, at: int) -> tuple[int, str | None, int]:
     if at >= len(body):
         raise PeerProtocolError("truncated multiRead")
     return op, path, at + 1
-
-
-def _is_multi_end(body: bytes, at: int) -> bool:
-    """Return the ``done`` flag of the MultiHeader at ``at``, after checking that the header is complete."""
-    if at + _MULTI_HEADER_BYTES > len(body):
-        raise PeerProtocolError("truncated MultiHeader")
-    return body[at + 4] != 0
 
 
 def write_multi_header(out: BytesWriter, op: int, err: int) -> None:

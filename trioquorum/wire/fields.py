@@ -1,13 +1,15 @@
 """Encodes and decodes the length-prefixed jute fields, ustring and buffer (client-protocol §2).
 
 Integers are read and written with ``librt``, which compiled modules inline (``ops/packaging/compiling.py``).
+
+The decoders first read a length as unsigned, so that one comparison rejects both null and truncated fields.
 """
 
 import codecs
 import re
 from typing import Final
 
-from librt.strings import BytesWriter, read_i32_be, write_i32_be
+from librt.strings import BytesWriter, read_i32_be, read_u32_be, write_i32_be
 
 from trioquorum.errors import PeerProtocolError
 
@@ -70,7 +72,7 @@ def encode_buffer(data: bytes | None) -> bytes:
     return NULL if data is None else len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
-def length_at(data: bytes, at: int) -> int:
+def _length_at(data: bytes, at: int) -> int:
     """Read the length prefix of the field at offset ``at``.
 
     Raises:
@@ -96,10 +98,10 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
         PeerProtocolError: the data is truncated or the length is invalid.
     """
     try:
-        end: int = read_i32_be(data, at)
+        end: int = read_u32_be(data, at)
         start = at + LENGTH_BYTES
         end += start
-        if start <= end <= len(data):
+        if end <= len(data):
             return data[start:end].decode(), end
     except (IndexError, UnicodeDecodeError):
         pass
@@ -122,19 +124,41 @@ def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
         PeerProtocolError: the data is truncated or the length is invalid.
     """
     try:
-        end: int = read_i32_be(data, at)
+        end: int = read_u32_be(data, at)
         start = at + LENGTH_BYTES
         end += start
-        if start <= end <= len(data):
+        if end <= len(data):
             return data[start:end], end
     except IndexError:
         pass
     return _decode_field(data, at, "buffer")
 
 
+def decode_text_and_buffer(data: bytes, at: int) -> tuple[str | None, bytes | None, int]:
+    """Decode a ustring and the buffer after it, such as a path and its data; return both and the next offset.
+
+    Raises:
+        PeerProtocolError: the data is truncated or a length is invalid.
+    """
+    try:
+        text_end: int = read_u32_be(data, at)
+        text_start = at + LENGTH_BYTES
+        text_end += text_start
+        end: int = read_u32_be(data, text_end)
+        start = text_end + LENGTH_BYTES
+        end += start
+        if end <= len(data):
+            return data[text_start:text_end].decode(), data[start:end], end
+    except (IndexError, UnicodeDecodeError):
+        pass
+    text, at = decode_text(data, at)
+    buffer, at = decode_buffer(data, at)
+    return text, buffer, at
+
+
 def _decode_field(data: bytes, at: int, what: str) -> tuple[bytes | None, int]:
     """Decode any length-prefixed field. Callers inline the valid, non-null case, because interpreted calls are slow."""
-    size = length_at(data, at)
+    size = _length_at(data, at)
     at += LENGTH_BYTES
     if size == -1:
         return None, at

@@ -21,7 +21,12 @@ def is_long(record: Record, parts_max: int = PARTS_PER_SLICE) -> bool:
         return len(record.paths or ()) > parts_max
     if type(record) is MultiTxn:
         parts = record.txns or []
-        return len(parts) > parts_max or sum([len(part.data or b"") for part in parts]) > BYTES_PER_SLICE
+        if len(parts) > parts_max:
+            return True
+        size = 0
+        for part in parts:
+            size += len(part.data or b"")
+        return size > BYTES_PER_SLICE
     return len(record_data(record)) > BYTES_PER_SLICE
 
 

@@ -12,7 +12,15 @@ from msgspec.structs import replace
 
 from trioquorum.errors import PeerProtocolError
 from trioquorum.framing import LONG_BYTES
-from trioquorum.wire.fields import LENGTH_BYTES, decode_buffer, decode_str, encode_text, write_buffer, write_text
+from trioquorum.wire.fields import (
+    LENGTH_BYTES,
+    decode_buffer,
+    decode_text,
+    decode_text_and_buffer,
+    encode_text,
+    write_buffer,
+    write_text,
+)
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Op
 from trioquorum.wire.txn_records import (
@@ -225,19 +233,12 @@ def _no_close_session_body(data: bytes, at: int) -> bool:
     return left == 0 or (left == _DIGEST_BYTES and data.startswith(_DIGEST_VERSION, at))
 
 
-def _decode_set_data(data: bytes, at: int) -> tuple[Record, int]:
-    path, at = decode_str(data, at)
-    value, at = decode_buffer(data, at)
-    return SetDataTxn(path, value, read_i32_be(data, at)), at + 4
-
-
 def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
     """Decode a create record: a fast path for the open ACL in the current layout, else ``decode_record``."""
-    path, acl_at = decode_str(data, at)
-    value, acl_at = decode_buffer(data, acl_at)
+    path, value, acl_at = decode_text_and_buffer(data, at)
     acl_end = acl_at + _OPEN_ACL_BYTES
     left = len(data) - acl_end - 5
-    if data[acl_at:acl_end] != OPEN_ACL_BYTES or (left and left != _DIGEST_BYTES) or data[acl_end] > 1:
+    if path is None or data[acl_at:acl_end] != OPEN_ACL_BYTES or (left and left != _DIGEST_BYTES) or data[acl_end] > 1:
         return decode_record(_CREATE, data, at)
     return CreateTxn(path, value, OPEN_ACL_LIST, data[acl_end] == 1, read_i32_be(data, acl_end + 1)), acl_end + 5
 
@@ -258,16 +259,16 @@ def _decode_multi(data: bytes, start: int) -> tuple[Record, int]:
 def _decode_frequent(kind: int, data: bytes, start: int) -> tuple[Record, int]:
     """Like ``decode_record``, but faster for the frequent types. A truncated record may raise ``IndexError``."""
     if kind == _SET_DATA:
-        return _decode_set_data(data, start)
-    if kind in (_CREATE, _CREATE2):
+        path, value, at = decode_text_and_buffer(data, start)
+        if path is not None:
+            return SetDataTxn(path, value, read_i32_be(data, at)), at + 4
+    elif kind in (_CREATE, _CREATE2):
         return _decode_create(data, start)
-    if kind == _DELETE:
-        path, at = decode_str(data, start)
-        return DeleteTxn(path), at
-    if kind == _CHECK:
-        path, at = decode_str(data, start)
-        return CheckVersionTxn(path, read_i32_be(data, at)), at + 4
-    if kind == _MULTI:
+    elif kind in (_DELETE, _CHECK):
+        path, at = decode_text(data, start)
+        if path is not None:
+            return (DeleteTxn(path), at) if kind == _DELETE else (CheckVersionTxn(path, read_i32_be(data, at)), at + 4)
+    elif kind == _MULTI:
         return _decode_multi(data, start)
     return decode_record(kind, data, start)
 
