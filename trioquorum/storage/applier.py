@@ -185,14 +185,20 @@ class CommittedLog:
         self._forget(count)
         self._bytes = size
 
-    def advance(self, zxid: int) -> None:
-        """Mark ``zxid`` as applied, checking for gaps, which would propagate to learners (ZOOKEEPER-4925)."""
+    def advance(self, zxid: int, tree_zxid: int = 0) -> None:
+        """Mark ``zxid`` as applied to a tree that is at ``tree_zxid``.
+
+        Raises:
+            InvariantViolation: it is a repetition, or leaves a gap, which would propagate to learners (ZOOKEEPER-4925).
+        """
         at, last = self._applied, self._last
         logged = self._records[at][0] if at < len(self._records) else -1
         if logged != zxid:
             raise broken("commits are applied in the order of the log", committed=zxid, logged=logged)
-        if last and zxid != last + 1 and zxid_epoch(zxid) <= zxid_epoch(last):
+        if zxid != last + 1 and last and zxid_epoch(zxid) <= zxid_epoch(last):
             raise broken("the committed log has no hole", zxid=zxid, last=last)
+        if zxid <= tree_zxid:
+            raise broken("transactions are applied once", zxid=zxid, last=tree_zxid)
         self._applied, self._last = at + 1, zxid
 
     def records(self) -> Sequence[Record]:
@@ -232,7 +238,7 @@ class Applier:
     def apply(self, txn: Txn) -> Applied:
         """Apply the next committed transaction, which was logged before."""
         tree = self.tree
-        self._advance(txn.header.zxid)
+        self.committed_log.advance(txn.header.zxid, tree.last_zxid)
         applied = apply_txn(tree, txn)
         self.digests.applied(tree, txn.digest)
         return applied
@@ -241,7 +247,7 @@ class Applier:
         """Start applying a large transaction in slices. Return False, without doing anything, for a small one."""
         if not is_long(self.tree, txn):
             return False
-        self._advance(txn.header.zxid)
+        self.committed_log.advance(txn.header.zxid, self.tree.last_zxid)
         self.unfinished = LongTxn(self.tree, txn)
         return True
 
@@ -253,11 +259,6 @@ class Applier:
         self.unfinished = None
         self.digests.applied(self.tree, long.txn.digest)
         return long.applied
-
-    def _advance(self, zxid: int) -> None:
-        self.committed_log.advance(zxid)
-        if zxid <= self.tree.last_zxid:
-            raise broken("transactions are applied once", zxid=zxid, last=self.tree.last_zxid)
 
     def apply_logged(self) -> None:
         """Apply all logged transactions that are not yet applied."""

@@ -80,7 +80,8 @@ class LogQueue:
         self._bytes_max = limits.log_queue_bytes_max
         self._batch_bytes_max = limits.log_batch_bytes_max
         self._waiting: list[bytes] = []
-        self._bytes = 0
+        self._queued_bytes = 0
+        self._bytes = 0  # queued or in flight
         self._batch_count = 0
         self.batch_bytes = 0
         self._batch_started_at = 0.0
@@ -140,6 +141,7 @@ class LogQueue:
         self.last_appended = last
         self.appended += len(records)
         self.appended_bytes += size
+        self._queued_bytes += size
         self._bytes += size
         if self.on_next_append is not None:
             notify, self.on_next_append = self.on_next_append, None
@@ -152,15 +154,16 @@ class LogQueue:
 
     def next_batch(self) -> list[bytes]:
         """Dequeue the next batch, to be followed by ``written`` once it is durable. The queue must not be empty."""
-        waiting = self._waiting
-        count = size = 0
-        for payload in waiting:
-            if count and size + len(payload) > self._batch_bytes_max:
-                break
-            size += len(payload)
-            count += 1
-        batch = waiting[:count]
-        del waiting[:count]
+        batch, size = self._waiting, self._queued_bytes
+        count = len(batch)
+        if size > self._batch_bytes_max:
+            count, size = 1, len(batch[0])
+            while count < len(batch) and size + len(batch[count]) <= self._batch_bytes_max:
+                size += len(batch[count])
+                count += 1
+        self._waiting = batch[count:]
+        del batch[count:]
+        self._queued_bytes -= size
         self._batch_count = count
         self.batch_bytes = size
         self.batch_zxid = payload_zxid(batch[-1])
