@@ -201,16 +201,12 @@ def connect_tcp(
             assert (data, stat.version) == (b"hello", 0)
 
     The client starts with a random server, and keeps its session when it has to move to another. It follows changes of
-    the ensemble's members, provided that the ensemble lists the addresses that the client uses. Use the client only in
-    the event loop that opened it.
+    the ensemble's members, provided that the ensemble lists the addresses that the client uses.
 
     When the session expires, its locks and ephemeral znodes are gone, and by default the client starts a new session.
     ``on_state`` receives EXPIRED and then CONNECTED, and credentials, caches and the watches of ``add_watch`` are
     restored. A program that has created ephemeral znodes itself must notice their loss, so its calls raise
     ``SessionExpiredError`` instead.
-
-    If the servers come back with older data or none, the client treats its session as expired after two session
-    timeouts. Fencing tokens may then repeat.
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
@@ -219,7 +215,6 @@ def connect_tcp(
         session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
         request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
             session timeout.
-        connect_timeout_ms: How long to wait for the first session.
         on_state: A plain function that is called with each new ``State``. An exception in it, or in a watcher, is
             logged.
         read_only: Accept a server without a quorum until a writable one is found. Such a server returns stale data and

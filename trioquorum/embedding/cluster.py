@@ -79,33 +79,8 @@ def cluster(
             client.create("/greeting", b"hello")
 
     ``async with`` gives an async client; ``with`` and ``start()`` give a blocking one. Neither waits for other members.
-    While the local peer is slow or restarting, the session continues through another member.
-
-    **Founding.** An instance without data founds a new cluster only if no listed member has data, has another list or
-    secret, or accepts a connection without answering. If some members are unreachable, a majority founds the cluster
-    after five seconds. An instance that finds several clusters joins only that of a majority of its list.
-
-    After a loss of all data, the new cluster logs ``cluster_founded`` and takes its first epoch from the wall clock.
-    Fencing tokens therefore still rise, unless the clock went back or the old cluster averaged more than two elections
-    a second.
-
-    **Changing the members.** The leader applies a new list once a majority of the voters and of the new members have
-    it, and every newcomer has synchronized. If stopped voters leave no list with a majority, it is enough that all new
-    members have it.
-
-    **Errors.** The peer waits out an unresolvable host name, a missing majority and a full disk. After an error such as
-    a failed write, it restarts within three seconds. Only a ``ConfigError`` or a violated invariant stops it for good:
-    that closes the client, and the end of the block raises the error.
-
-    **Processes.** Open the cluster after a fork, because a child inherits the peer's port and lock, and blocks a
-    takeover if its parent is killed. Under Flask's reloader, open it only if
-    ``werkzeug.serving.is_running_from_reloader()``. So that computing threads do not starve the peer, Python's thread
-    switch interval is lowered from 5 to 0.5 ms, unless the program has changed it.
-
-    **Security.** Traffic is not encrypted, and ``ip:`` ACLs see every client as loopback. The words ``srvr``, ``mntr``,
-    ``conf``, ``isro`` and ``ruok`` need no secret; the setting ``four_letter_words: []`` disables them, and with them
-    ``trioquorum status``. If ``settings`` make only peers authenticate, the port accepts no clients, so unlisted
-    instances cannot connect.
+    While the local peer is slow or restarting, the session continues through another member. ``Cluster`` describes
+    founding, errors and security.
 
     Args:
         me: This instance's ``host:port``; the default port is 2888. An instance that is not in ``members`` is only a
@@ -149,7 +124,34 @@ def cluster(
 
 
 class Cluster:
-    """This instance's part of an embedded ensemble, as returned by ``cluster``. Closing its client stops the peer."""
+    """This instance's part of an embedded ensemble, as returned by ``cluster``. Closing its client stops the peer.
+
+    **Founding.** An instance without data founds a new cluster only if no listed member has data, has another list or
+    secret, or accepts a connection without answering. If some members are unreachable, a majority founds the cluster
+    after five seconds. An instance that finds several clusters joins only that of a majority of its list.
+
+    After a loss of all data, the new cluster logs ``cluster_founded`` and takes its first epoch from the wall clock.
+    Fencing tokens therefore still rise, unless the clock went back or the old cluster averaged more than two elections
+    a second.
+
+    **Changing the members.** The leader applies a new list once a majority of the voters and of the new members have
+    it, and every newcomer has synchronized. If stopped voters leave no list with a majority, it is enough that all new
+    members have it.
+
+    **Errors.** The peer waits out an unresolvable host name, a missing majority and a full disk. After an error such as
+    a failed write, it restarts within three seconds. Only a ``ConfigError`` or a violated invariant stops it for good:
+    that closes the client, and the end of the block raises the error.
+
+    **Processes.** Open the cluster after a fork, because a child inherits the peer's port and lock, and blocks a
+    takeover if its parent is killed. Under Flask's reloader, open it only if
+    ``werkzeug.serving.is_running_from_reloader()``. So that computing threads do not starve the peer, Python's thread
+    switch interval is lowered from 5 to 0.5 ms, unless the program has changed it.
+
+    **Security.** Traffic is not encrypted, and ``ip:`` ACLs see every client as loopback. The words ``srvr``, ``mntr``,
+    ``conf``, ``isro`` and ``ruok`` need no secret; the setting ``four_letter_words: []`` disables them, and with them
+    ``trioquorum status``. If ``settings`` make only peers authenticate, the port accepts no clients, so unlisted
+    instances cannot connect.
+    """
 
     def __init__(self, config: InstanceConfig, on_state: Callable[[State], object] | None) -> None:
         self._config = config

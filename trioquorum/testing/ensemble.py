@@ -288,17 +288,13 @@ async def open_ensemble(
     alone: bool = False,
     weights: Sequence[int] = (),
 ) -> AsyncIterator[MemoryEnsemble]:
-    """Run an in-memory ensemble during the block. Peers that are still running at its end are stopped cleanly.
+    """Run ``peers`` voters, with ids from 1, and then ``observers`` in memory. The end of the block stops them.
 
     Args:
-        peers: The number of voters, with ids from 1.
-        observers: The number of observers, with the next ids.
         seed: The seed of the peers' random generators.
-        flush_latency_s: The duration of a disk flush.
         observer_masters: The voters that replicate to observers while they follow.
-        groups: Each voter's group, in order, for hierarchical quorums.
-        weights: Each voter's weight; requires ``groups``.
-        disk: Creates each peer's first disk.
+        groups: Each voter's group, in order, for hierarchical quorums. With it, ``weights`` gives each one's weight.
+        disk: Creates each peer's first disk. By default, a flush takes ``flush_latency_s``.
         failed: Called for every peer that fails.
         joiners: The number of further peers, with the highest ids. They are not started, and only their own
             configuration lists them; see ``server_line``. With ``groups`` they are observers.
