@@ -22,6 +22,9 @@ These are the names at `/metrics`; [Monitoring](monitoring.md) says which ones t
 begin with `process_` or `trioquorum_`, with the prefix `zk_`. A summary `NAME` is exported as `NAME_count`, `NAME_sum`,
 `NAME_avg`, `NAME_min` and `NAME_max`; `mntr` spells these `zk_cnt_NAME`, `zk_avg_NAME` and so on. Times are in
 milliseconds unless the name says otherwise.
+
+Latency quantiles cover the last 1,000 requests that had to wait. A server that is not serving exports no metrics of its
+tree or its role.
 """
 
 HEADINGS: Final = {"gauge": "Gauges", "counter": "Counters", "summary": "Summaries"}

@@ -216,7 +216,11 @@ async def sync(context: CommandContext) -> None:
 
 
 def _prompt(**given: Any) -> None:
-    """Start an interactive prompt whose commands share one session."""
+    """Start an interactive prompt whose commands share one session.
+
+    Ephemeral znodes last until you exit. The prompt also has the commands login, whoami and sync. If its input is a
+    pipe, it exits with the code of the first command that failed.
+    """
     options = ConnectionOptions(**given)
     with reporting_request_errors(options):
         session = Prompt(options)

@@ -510,7 +510,10 @@ async def delete(
     version: Version = -1,
     dry_run: DryRun = False,
 ) -> None:
-    """Delete a znode."""
+    """Delete a znode.
+
+    With --recursive, it checks permissions first, and exits with 7 if other clients keep creating znodes there.
+    """
     if recursive and version != -1:
         raise ConfigError("--version applies to a single znode; it cannot be combined with --recursive")
     client = context.client

@@ -45,7 +45,10 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The subject of the super user's certificate, such as ``CN=admin,O=Acme``."""
 
     sasl_users: dict[str, SecretStr] = {}
-    """User names and passwords for SASL DIGEST-MD5, ``name = "password"``."""
+    """User names and passwords for SASL DIGEST-MD5, ``name = "password"``.
+
+    With a ``zoo.cfg``, they come from the section ``Server`` of the JAAS file, which may configure Kerberos instead.
+    """
 
     kerberos_keytab: str = ""
     """The server's keytab; enables Kerberos authentication of clients. Requires ``trioquorum[kerberos]``.
@@ -210,7 +213,10 @@ class PeerSaslSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """SASL DIGEST-MD5 authentication between peers at ``tcp://`` addresses."""
 
     users: dict[str, SecretStr]
-    """User names and passwords of all peers, ``name = "password"``."""
+    """User names and passwords of all peers, ``name = "password"``.
+
+    With a ``zoo.cfg``, they come from the JAAS section ``QuorumServer``, and this peer's login from ``QuorumLearner``.
+    """
 
     user: str
     """The user name that this peer authenticates with."""

@@ -91,7 +91,7 @@ def cluster(
             programs.
         secret: The password with which peers and clients authenticate. Give each service its own.
         session_timeout_ms: The client's session timeout. The tick is a tenth of it, and the peers' heartbeat timeout
-            half of it.
+            half of it. Other clients are granted at least 40 % of it.
         on_state: As for ``trioquorum.client.connect_tcp``.
         settings: Server settings, as for ``trioquorum.serve``.
         found_with_all: Found a new cluster only when all members answer, instead of a majority.

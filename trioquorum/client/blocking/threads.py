@@ -4,6 +4,9 @@
 thread, which then sleeps until the reply arrives (``_DirectSession``). Recipes run as tasks, and the caller waits for
 them. Watchers run in one ``_CallbackThread`` and state listeners in another, so that no watcher delays a listener.
 
+Calling threads never touch the socket, so that an exception from a signal handler cannot cut a request short. This
+costs two thread hand-offs per call.
+
 ``blocks.py`` has the blocks that hold a lock, and ``interrupts.py`` their cleanup after an interrupt.
 
 A forked child inherits these objects but not their threads, so ``SharedClient`` opens a new session there. It
