@@ -1,4 +1,7 @@
-"""Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
+"""Measure production workloads on this server and on ZooKeeper, in alternating rounds.
+
+For more than two million znodes, give ZooKeeper a larger heap, for example with ``_JAVA_OPTIONS=-Xmx8g``.
+"""
 
 import statistics
 import tempfile
