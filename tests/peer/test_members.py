@@ -18,6 +18,7 @@ from trioquorum.peer.members import Members, warn_if_loopback
 from trioquorum.server.client_ports import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.provenance import Origin
 from trioquorum.testing import open_ensemble
 from trioquorum.transport import Address, Transports
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -29,10 +30,12 @@ class Audience:
 
     def __init__(self) -> None:
         self.votes_by: list[int] = []
+        self.former: object = None
         self.mesh = self
 
     def set_configs(self, committed: QuorumConfig, last_seen: QuorumConfig, former: object) -> None:
         self.votes_by = [committed.version, last_seen.version]
+        self.former = former
 
     def ignore(self, *_: object) -> None:
         pass
@@ -65,6 +68,29 @@ async def test_membership_change_notifies_listeners_despite_cancellation(
     assert members.last_seen.version == new.version
     assert audience.votes_by == [new.version if step == "activate" else 0, new.version]
     assert [type(event) for event in seen] == [MembershipChanged if step == "activate" else MembershipProposed]
+
+
+async def test_former_server_list_counts_until_a_leader_is_established(autojump_clock: MockClock) -> None:
+    """After an operator has edited the list, a restart in the middle of the first term must find both lists."""
+    async with open_ensemble(MemoryNetwork(), peers=3, start=False) as ensemble:
+        config = ensemble.peers[1].config
+    disk, new = MemoryDisk(), config.quorum_config()
+    old = QuorumConfig([new.members[1], new.members[2]])
+
+    async def stored_voters():
+        return [sorted(each.voters) for each in (await Origin.load(disk, 1, 0)).lists]
+
+    members = Members(config, await Membership.load(disk, new), Events())
+    members.origin = await Origin.load(disk, 1, 0)
+    await members.origin.serve(1, 0, old)
+    audience: Any = Audience()
+    members.attach(audience, audience)
+    await members.record_joining(None)
+    assert await stored_voters() == [[1, 2], [1, 2, 3]]
+    assert [each.voters for each in members.former] == [old.voters]
+    await members.record_established(2, 0, None)
+    assert await stored_voters() == [[1, 2, 3]]
+    assert audience.former == ()
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,9 @@ import sys
 import pytest
 import trio
 
+from tests.kit.frame_client import session
 from tests.kit.launcher import free_ports
+from tests.kit.raw_clients import exists, set_data
 from trioquorum.client import connect_tcp
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull, MemoryUsedElsewhere, ReplicaMemoryLow
@@ -269,6 +271,49 @@ async def test_a_follower_warns_near_its_limit_and_above_it(autojump_clock, led_
             await trio.sleep(10)
             assert [sid for sid, _ in seen] == [short] * count
             assert state in seen[-1][1]
+
+
+@pytest.fixture
+async def small_server():
+    """A server with a memory limit of 8 MiB, at which connections may always retain about 170 KiB."""
+    async with open_ensemble(MemoryNetwork(), peers=1, limits=Limits(memory_bytes_max=8 * MIB)) as ensemble:
+        await ensemble.wait_serving()
+        yield ensemble
+
+
+async def use_half_of_the_reserve(ensemble):
+    ensemble.peers[1].other_memory_bytes = 7 * MIB
+    await trio.sleep(2)
+
+
+async def test_client_with_the_most_watches_is_disconnected_once_half_of_the_reserve_is_used(
+    autojump_clock, small_server
+):
+    async with session(small_server, 1) as heavy, session(small_server, 1) as light:
+        for client, count in ((heavy, 100), (light, 1)):
+            for xid in range(1, count + 1):
+                await client.send(exists(xid, f"/{xid:02000}", watch=True))
+                await client.reply()
+        await trio.sleep(2)
+        await heavy.send(exists(101))
+        assert (await heavy.reply()).err == 0
+        await use_half_of_the_reserve(small_server)
+        assert await heavy.receive() is None
+        await light.send(exists(2))
+        assert (await light.reply()).err == 0
+
+
+async def test_partly_received_requests_are_shed_by_size_except_for_the_largest(autojump_clock, small_server):
+    async with session(small_server, 1) as large, session(small_server, 1) as medium, session(small_server, 1) as small:
+        sizes = {large: 150_000, medium: 120_000, small: 100_000}
+        requests = {client: set_data(1, "/missing", bytes(size)) for client, size in sizes.items()}
+        for client, request in requests.items():
+            await client.send(request[:-1])
+        await use_half_of_the_reserve(small_server)
+        assert await medium.receive() is None
+        for client in (large, small):
+            await client.send(requests[client][-1:])
+            assert (await client.reply()).xid == 1
 
 
 CAPPED = """

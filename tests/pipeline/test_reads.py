@@ -1,17 +1,21 @@
-"""Which writes a peer rejects from its local tree, and which it forwards to the leader."""
+"""Which requests a peer rejects from its local tree, and which it forwards to the leader."""
 
 from types import SimpleNamespace
 
 import pytest
 
+from tests.kit.frame_client import session
+from tests.kit.raw_clients import exists, request
 from tests.tree.kit import at, create, set_acl, set_data
 from trioquorum.errors import Code
 from trioquorum.pipeline.connection_state import Client
 from trioquorum.pipeline.reads import refusal
+from trioquorum.testing import open_ensemble
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.write_options import DEFAULT_RULES
 from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum.wire.records import Acl, Op, Perm
+from trioquorum_transports.memory import MemoryNetwork
 
 NOT_VALID = [Acl(Perm.ALL, "nonsense", "x")]
 
@@ -37,3 +41,14 @@ def test_local_rejection_covers_only_writes_forbidden_by_local_tree(op, body, co
     tree.create("/shut", b"", [Acl(Perm.READ, "world", "anyone")], 0, -1, 1, 1)
     payload = REQUEST_HEADER.pack(1, op) + (body if isinstance(body, bytes) else body.encode())
     assert refusal(tree, Client(SimpleNamespace(), "", [], 0.0), op, payload, DEFAULT_RULES) is code
+
+
+async def test_malformed_read_gets_one_error_reply_and_the_session_continues(autojump_clock):
+    reads = [Op.EXISTS, Op.GET_DATA, Op.GET_ACL, Op.GET_CHILDREN, Op.GET_CHILDREN2]
+    async with open_ensemble(MemoryNetwork(), peers=1) as ensemble:
+        await ensemble.wait_serving()
+        async with session(ensemble, 1) as client:
+            for op in reads:
+                await client.send(request(1, op, b"\0\0"), exists(2))
+                replies = [await client.reply(), await client.reply()]
+                assert [(it.xid, it.err) for it in replies] == [(1, Code.MARSHALLINGERROR), (2, Code.OK)]

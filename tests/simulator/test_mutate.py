@@ -158,7 +158,7 @@ def test_check_that_does_not_return_fails(run, failure):
     assert outcome.failure.startswith(failure)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
     planter = Planter({file: (ROOT / file).read_bytes()})
@@ -168,7 +168,7 @@ def test_seed_catches_bug_in_the_leader(tmp_path):
     assert hunter.hunt(bug, seed_checks(1)).caught_by == "seeds::0"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_command_reports_the_test_that_catches_a_bug(tmp_path):
     bug = next(it for it in BUGS() if it.function == "_client_parts" and it.kind == "condition")
     options = ["--in", bug.name, "--checks", "tests/zab/test_quorum.py", "--results", tmp_path, "--found-min", "100"]

@@ -653,7 +653,10 @@ class Crashing(MemoryDisk):
 async def crash_at_every_change(
     files: dict[str, bytes], work: Callable[[Database], Awaitable[None]], allowed: list[DataTree], done: DataTree
 ) -> None:
-    """Crash ``work`` at each flush and check that one of the ``allowed`` trees loads, or ``done`` once it completes."""
+    """Crash ``work`` at each flush and check that one of the ``allowed`` trees loads, or ``done`` once it completes.
+
+    The crash must not look like a loss of data, which would take away the replica's vote.
+    """
     for left in range(100):
         disk = Crashing(files)
         db = await load(disk)
@@ -661,7 +664,9 @@ async def crash_at_every_change(
         try:
             await work(db)
         except DiskFailed:
-            found = content((await load(disk.crash())).tree)
+            restarted = await load(disk.crash())
+            assert restarted.completeness.loss is None, f"crash before change {left}"
+            found = content(restarted.tree)
             assert any(found == content(tree) for tree in allowed), f"crash before change {left}"
         else:
             assert left > 0
@@ -679,7 +684,8 @@ async def test_crash_during_truncate() -> None:
 async def test_crash_during_restore() -> None:
     zxids = [E1 + 1, E1 + 2, E1 + 3]
     files = directory({0: DataTree()}, zxids)
-    other = tree_of(E3 + 1, E3 + 2)
+    backup = Stream(snapshot_chunks(tree_of(E3 + 1, E3 + 2), E3 + 2, 100))
+    other = await (await load(MemoryDisk(files))).receive(backup)
 
     async def restore(db: Database) -> None:
         await db.restore(other, E1 + 4)

@@ -9,11 +9,12 @@ import trio
 
 from tests.storage.kit import Heard, directory
 from tests.storage.test_database import E1, E2, stream, tree_of
+from trioquorum.errors import DiskFailed, DiskFull
 from trioquorum.events import DamageRepaired, DataQuarantined, DataRetained, Events
 from trioquorum.limits import Limits
 from trioquorum.storage import quarantine
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import QUARANTINE, RealDisk
+from trioquorum.storage.disk import QUARANTINE, TEMPORARY_PREFIX, RealDisk
 from trioquorum.storage.evidence import Trust
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -88,6 +89,22 @@ async def test_whole_files_are_linked_in_their_own_directory(tmp_path, monkeypat
         assert (path.stat().st_ino == inodes[name]) == has_links
 
 
+@pytest.mark.realtime
+@pytest.mark.parametrize(("number", "expected"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed)])
+async def test_failure_to_create_the_quarantine_tells_a_full_disk_from_a_broken_one(
+    tmp_path, monkeypatch, number, expected
+):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    with RealDisk(tmp_path) as disk:
+        monkeypatch.setattr(os, "mkdir", fail)
+        with pytest.raises(DiskFailed, match=f"{QUARANTINE} cannot be written") as failure:
+            async with disk.open_quarantine():
+                pass
+    assert failure.type is expected
+
+
 async def test_routine_incident_is_information_and_its_files_can_be_dumped():
     disk, heard = MemoryDisk(FILES), Heard()
     async with running(disk, disk, heard.events) as db:
@@ -115,3 +132,28 @@ async def test_routine_incidents_are_pruned_first_and_displace_no_other(monkeypa
     async with running(disk, disk, Events()) as db:
         await replace(db, E2 + 1, unproven=True, routine=routine)
     assert {name.split(".", 2)[2] for name in disk.quarantine.files} == kept
+
+
+@pytest.mark.parametrize("limit", ["BYTES_MAX", "FILES_MAX"])
+@pytest.mark.parametrize(("excess", "kept"), [(0, {"1", "2", "3"}), (1, {"2", "3"})])
+async def test_oldest_incident_is_pruned_only_beyond_a_limit(monkeypatch, limit, excess, kept):
+    async def quarantine_history():
+        disk = MemoryDisk(FILES)
+        disk.quarantine = MemoryDisk({"log.1.1": bytes(100), "log.1.2": bytes(100)})
+        async with running(disk, disk, Events()) as db:
+            await replace(db, E2 + 1, unproven=True)
+        return disk.quarantine.files
+
+    files = await quarantine_history()
+    needed = len(files) if limit == "FILES_MAX" else sum(map(len, files.values()))
+    monkeypatch.setattr(quarantine, limit, needed - excess)
+    assert {name.split(".")[2] for name in await quarantine_history()} == kept
+
+
+async def test_pruning_removes_temporary_files_and_keeps_an_operators_files(monkeypatch):
+    monkeypatch.setattr(quarantine, "FILES_MAX", 0)
+    disk = MemoryDisk(FILES)
+    disk.quarantine = MemoryDisk({f"{TEMPORARY_PREFIX}log.1.1": b"torn", "notes.txt": b"keep"})
+    async with running(disk, disk, Events()) as db:
+        await replace(db, E2 + 1, unproven=True)
+    assert [name for name in disk.quarantine.files if not name.startswith((LOG, SNAPSHOT))] == ["notes.txt"]

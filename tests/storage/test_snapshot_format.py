@@ -14,7 +14,7 @@ from trioquorum.events import SnapshotSkipped, SnapshotTaken
 from trioquorum.storage.log_format import HEADER as LOG_HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import load_newest, receive, write_snapshot
-from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks, snapshot_chunks
+from trioquorum.storage.snapshot_format import HEADER, SnapshotParser, body_chunks, snapshot_chunks
 from trioquorum.tree import node as children, table
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
@@ -104,6 +104,14 @@ def test_truncated_snapshot_is_rejected() -> None:
                 parsed(data[:size])
     with pytest.raises(CorruptSnapshot):
         parsed(data + b"\0")
+
+
+def test_wrong_header_is_rejected_as_soon_as_it_is_complete() -> None:
+    """Otherwise a foreign file of exactly that length would be reported as a truncated snapshot."""
+    parser = SnapshotParser(DataTree())
+    parser.feed(LOG_HEADER[: len(HEADER) - 1])
+    with pytest.raises(CorruptSnapshot, match="invalid snapshot header"):
+        parser.feed(b"\0")
 
 
 def test_trailing_zxid_is_not_mistaken_for_digest() -> None:

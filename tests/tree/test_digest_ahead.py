@@ -8,10 +8,12 @@ from hypothesis import given, settings, strategies as st
 from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, multi, set_acl, set_data
 from tests.tree.test_properties import Clients, Step, acls, closes, nodes
 from trioquorum.tree.apply import Applied
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import node_digest
-from trioquorum.tree.digest_ahead import predict_digest
+from trioquorum.tree.digest_ahead import is_cheap_to_predict, predict_digest
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.jute import Record
+from trioquorum.wire.long_txn import BYTES_PER_SLICE, PARTS_PER_SLICE
 from trioquorum.wire.records import Acl, CreateFlag, Op
 from trioquorum.wire.txn import CloseSessionTxn, SetDataTxn, Txn, TxnHeader
 
@@ -125,3 +127,22 @@ def test_predicted_digest_covers_unlisted_ephemerals() -> None:
     server.commit(behind)
     # Closing another session later has nothing to do with it.
     server.write(other, Op.CLOSE_SESSION)
+
+
+def set_data_txn(size: int) -> Txn:
+    return Txn(TxnHeader(1, 0, 1, TIME_MS, Op.SET_DATA), SetDataTxn("/a", bytes(size), 1))
+
+
+def close_session_txn(listed: int) -> Txn:
+    return Txn(TxnHeader(1, 0, 1, TIME_MS, Op.CLOSE_SESSION), CloseSessionTxn([f"/{n}" for n in range(listed)]))
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_prediction_is_cheap_up_to_one_slice_of_work(excess: int) -> None:
+    tree, cheap = DataTree(), not excess
+    assert is_cheap_to_predict(tree, [set_data_txn(BYTES_PER_SLICE + excess)]) == cheap
+    assert is_cheap_to_predict(tree, [set_data_txn(BYTES_PER_SLICE - 1), set_data_txn(1 + excess)]) == cheap
+    assert is_cheap_to_predict(tree, [close_session_txn(PARTS_PER_SLICE + excess)]) == cheap
+    for number in range(PARTS_PER_SLICE + excess):
+        tree.create(f"/{number}", b"", None, 1, -1, 1, TIME_MS)
+    assert is_cheap_to_predict(tree, [close_session_txn(0)]) == cheap

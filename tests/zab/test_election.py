@@ -28,6 +28,7 @@ from trioquorum.zab.election import (
     SendAgain,
     SendAll,
     SendHistory,
+    ServerListSeen,
     Settle,
     Vote,
     Wait,
@@ -308,6 +309,30 @@ def test_quickly_restarted_leader_advertises_current_zxid() -> None:
     world.look(1)
     world.deliver_all()
     assert world.machines[1].current_vote.zxid == (1 << 32) + 9
+
+
+@pytest.mark.parametrize(
+    ("own_zxid", "own_epoch", "sender", "state", "epoch", "same_list", "reported"),
+    [
+        pytest.param(0, 0, 2, PeerState.FOLLOWING, 1, False, True, id="from a follower"),
+        pytest.param(0, 0, 3, PeerState.LEADING, 1, False, True, id="from a leader"),
+        pytest.param(0, 0, 2, PeerState.FOLLOWING, 0, False, False, id="from a new ensemble"),
+        pytest.param(0, 0, 2, PeerState.LOOKING, 1, False, False, id="from a peer without a leader"),
+        pytest.param(0, 0, 4, PeerState.FOLLOWING, 1, False, False, id="from an unlisted peer"),
+        pytest.param(0, 0, 2, PeerState.FOLLOWING, 1, True, False, id="the same list"),
+        pytest.param(5, 0, 2, PeerState.FOLLOWING, 1, False, False, id="with own transactions"),
+        pytest.param(0, 1, 2, PeerState.FOLLOWING, 1, False, False, id="with an own epoch"),
+    ],
+)
+def test_only_an_empty_peer_learns_the_server_list_and_only_from_a_serving_voter(
+    own_zxid, own_epoch, sender, state, epoch, same_list, reported
+) -> None:
+    world = World(QuorumConfig(members([1, 2, 3])))
+    world.zxids[1], world.epochs[1] = own_zxid, own_epoch
+    world.look(1)
+    listed = (world.config if same_list else QuorumConfig(members([1, 2, 3, 4, 5]))).text()
+    effects = world.machines[1].on_notification(sender, Notification(state, 3, 0, 1, epoch, config=listed))
+    assert (ServerListSeen(listed) in effects) == reported
 
 
 # ----------------------------------------------------------------------------------------------------------------------
