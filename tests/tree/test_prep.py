@@ -36,6 +36,7 @@ from trioquorum.wire.records import (
     Acl,
     CreateFlag,
     CreateRequest,
+    CreateTtlRequest,
     IntResponse,
     MultiHeader,
     Op,
@@ -386,6 +387,32 @@ def test_delete_container_requires_idle_container_or_ttl_node(server: Server, cl
 @pytest.fixture
 def author(server: Server) -> Connection:
     return server.connect(1)
+
+
+@pytest.mark.parametrize(
+    ("op", "body"),
+    [
+        (Op.CREATE2, CreateRequest("/a", None, OPEN, CreateFlag.EPHEMERAL)),
+        (Op.CREATE2, CreateRequest("/a", bytes(5000), OPEN, CreateFlag.PERSISTENT)),
+        (Op.CREATE2, CreateRequest("/zookeeper/quota/q/zookeeper_stats", b"", OPEN, CreateFlag.PERSISTENT)),
+        (Op.CREATE_CONTAINER, CreateRequest("/a", b"x", OPEN, CreateFlag.CONTAINER)),
+        (Op.CREATE_TTL, CreateTtlRequest("/a", b"x", OPEN, CreateFlag.PERSISTENT_WITH_TTL, 1000)),
+    ],
+)
+def test_reply_to_create_has_the_stat_of_the_new_node(op, body, server: Server, author: Connection) -> None:
+    for parent in ("/q", "/zookeeper/quota/q"):
+        server.write(author, Op.CREATE, create(parent))
+    answer = reply_body(op, server.write(author, op, body))
+    assert answer == (0, encode_text(body.path) + server.tree.nodes[body.path].stat)
+
+
+def test_multi_fails_if_its_session_expires_between_slices(server: Server, author: Connection) -> None:
+    body = multi(*((Op.CREATE, create(f"/n{n}")) for n in range(SLICE_WRITE_NODES + 1)))
+    request = WriteRequest(author.session, 1, Op.MULTI, body, author.auth, 1)
+    for txn in server.prep.prepare_in_slices(request, server.zxid + 1, 0):
+        if txn is None and server.prep.checks.pending.proposed("/n0"):
+            server.tracker.set_closing(author.session)
+    assert [part.err for part in server.commit(txn).parts] == [0] * SLICE_WRITE_NODES + [Code.SESSIONEXPIRED]
 
 
 @pytest.mark.parametrize("ops", list(itertools.product((Op.CREATE, Op.CREATE2), repeat=2)))

@@ -22,7 +22,7 @@ dispatches to them and handles multi, session and reconfig requests.
 
 from collections.abc import Callable, Iterator, Sequence
 from struct import error as struct_error
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -43,7 +43,7 @@ from trioquorum.tree.paths import (
 from trioquorum.tree.quotas import QUOTA_PREFIX, Excess, excesses, is_valid_write
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
-from trioquorum.wire.client import decode_create, decode_path_version, decode_set_data, iter_multi_ops
+from trioquorum.wire.client import NodeRequest, decode_node_request, iter_multi_ops
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import BYTES_PER_SLICE, encode_in_slices, is_long
 from trioquorum.wire.records import (
@@ -51,16 +51,11 @@ from trioquorum.wire.records import (
     OPEN_ACL_LIST,
     TTL_MS_MAX,
     CreateFlag,
-    CreateRequest,
-    CreateTtlRequest,
     IntResponse,
     Op,
     PathRequest,
-    PathVersionRequest,
     Perm,
     ReconfigRequest,
-    SetAclRequest,
-    SetDataRequest,
 )
 from trioquorum.wire.txn import (
     CheckVersionTxn,
@@ -287,8 +282,8 @@ class WriteChecks:
 
 # Node operations (client-protocol §8.2)
 #
-# Each function gets the request and its decoded body, records what the write will change, and returns the transaction's
-# record.
+# ``prepare_operation`` checks the session, and calls one of these functions with the request and its decoded body. That
+# function records what the write will change, and returns the transaction's record.
 
 INT_MAX: Final = 2**31 - 1
 INT_MIN: Final = -(2**31)
@@ -304,12 +299,16 @@ _SEQUENTIAL_FLAGS: Final = frozenset(
     }
 )
 _PLAIN_FLAGS: Final = _FLAGS - _TTL_FLAGS - {CreateFlag.CONTAINER}
-_NO_TTL: Final = -1
 
 # Plain ints: looking up an enum member takes three times as long.
 _CREATE: Final = int(Op.CREATE)
 _CREATE2: Final = int(Op.CREATE2)
+_SET_DATA: Final = int(Op.SET_DATA)
+_DELETE: Final = int(Op.DELETE)
+_CHECK: Final = int(Op.CHECK)
+_SET_ACL: Final = int(Op.SET_ACL)
 _CREATE_CONTAINER: Final = int(Op.CREATE_CONTAINER)
+_CREATE_TTL: Final = int(Op.CREATE_TTL)
 _CONTAINER_FLAG: Final = int(CreateFlag.CONTAINER)
 _MAY_DELETE: Final = int(Perm.DELETE)
 _MAY_READ: Final = int(Perm.READ)
@@ -376,16 +375,29 @@ def check_quota(checks: WriteChecks, path: str, nodes: int, size: int) -> None:
             raise RequestFailed(Code.QUOTAEXCEEDED)
 
 
+def prepare_operation(
+    checks: WriteChecks, request: WriteRequest, body: NodeRequest, check_session: bool = True
+) -> Record:
+    """Prepare a write to one znode. ``check_session`` may be false if the session was checked in the same slice."""
+    op = body.op
+    if (body.flags and body.flags not in _PLAIN_FLAGS) or op in (_CREATE_CONTAINER, _CREATE_TTL):
+        check_create_mode(op, body.flags, body.ttl_ms, extended_types=checks.options.extended_types)
+    if check_session:
+        checks.sessions.check(request.session, request.owner)
+    if op == _SET_DATA:
+        return set_data(checks, request, body)
+    if op == _DELETE:
+        return delete(checks, request, body)
+    if op == _CHECK:
+        return check(checks, request, body)
+    return set_acl(checks, request, body) if op == _SET_ACL else create(checks, request, body)
+
+
 def create(
-    checks: WriteChecks, request: WriteRequest, op: int, body: CreateRequest | CreateTtlRequest
+    checks: WriteChecks, request: WriteRequest, body: NodeRequest
 ) -> CreateTxn | CreateContainerTxn | CreateTtlTxn:
     """Prepare a create, create2, createContainer or createTTL."""
-    flags, data = body.flags, body.data
-    ttl_ms = body.ttl if type(body) is CreateTtlRequest else _NO_TTL
-    plain = op in (_CREATE, _CREATE2)
-    if not plain or (flags and flags not in _PLAIN_FLAGS):
-        check_create_mode(op, flags, ttl_ms, extended_types=checks.options.extended_types)
-    checks.sessions.check(request.session, request.owner)
+    op, flags, data = body.op, body.flags, body.data
     ephemeral = flags != 0 and flags in _EPHEMERAL_FLAGS
     if ephemeral and request.owner is LOCAL_SESSION:
         raise RequestFailed(Code.EPHEMERALONLOCALSESSION)
@@ -413,25 +425,23 @@ def create(
     checks.growth.admit(NODE_BYTES + len(path) + data_bytes + (0 if acl is OPEN_ACL_LIST else acl_bytes(acl)))
     cversion = parent.cversion + 1 if parent.cversion != INT_MAX else INT_MIN
     record: CreateTxn | CreateContainerTxn | CreateTtlTxn
-    if plain:
+    if op in (_CREATE, _CREATE2):
         owner = request.session if ephemeral else 0
         record = CreateTxn(path, data, acl, ephemeral, cversion)
     elif op == Op.CREATE_CONTAINER:
         owner = CONTAINER_OWNER
         record = CreateContainerTxn(path, data, acl, cversion)
     else:
-        owner = ttl_owner(ttl_ms)
-        record = CreateTtlTxn(path, data, acl, cversion, ttl_ms)
+        owner = ttl_owner(body.ttl_ms)
+        record = CreateTtlTxn(path, data, acl, cversion, body.ttl_ms)
     pending.record(parent_path, _with_children(parent, 1, parent.cversion if cversion == INT_MIN else cversion))
     stored_acl = OPEN_ACL if acl is OPEN_ACL_LIST else tuple(acl)
     pending.record(path, Change(0, 0, 0, 0, stored_acl, owner, data_bytes))
     return record
 
 
-def delete(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersionRequest) -> DeleteTxn:
+def delete(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> DeleteTxn:
     """Prepare a delete, which requires the DELETE permission on the parent."""
-    del op
-    checks.sessions.check(request.session, request.owner)
     path = require_path(body.path)
     if path in SPECIAL:
         raise RequestFailed(Code.BADARGUMENTS)
@@ -460,10 +470,8 @@ def delete_container(checks: WriteChecks, requested: str | None) -> DeleteTxn:
     return DeleteTxn(path)
 
 
-def set_data(checks: WriteChecks, request: WriteRequest, op: int, body: SetDataRequest) -> SetDataTxn:
+def set_data(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> SetDataTxn:
     """Prepare a setData."""
-    del op
-    checks.sessions.check(request.session, request.owner)
     path, node = _valid_node(checks.pending, body.path)
     check_acl(node.acl, _MAY_WRITE, request.auth)
     data = body.data
@@ -480,10 +488,8 @@ def set_data(checks: WriteChecks, request: WriteRequest, op: int, body: SetDataR
     return SetDataTxn(path, data, version)
 
 
-def set_acl(checks: WriteChecks, request: WriteRequest, op: int, body: SetAclRequest) -> SetAclTxn:
+def set_acl(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> SetAclTxn:
     """Prepare a setACL."""
-    del op
-    checks.sessions.check(request.session, request.owner)
     path = _full_path(body.path)
     acl = fixup_acl(body.acl, request.auth, checks.options.acl_rules)
     node = checks.pending.get(path)
@@ -497,10 +503,8 @@ def set_acl(checks: WriteChecks, request: WriteRequest, op: int, body: SetAclReq
     return SetAclTxn(path, acl, aversion)
 
 
-def check(checks: WriteChecks, request: WriteRequest, op: int, body: PathVersionRequest) -> CheckVersionTxn:
+def check(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> CheckVersionTxn:
     """Prepare a version check inside a multi."""
-    del op
-    checks.sessions.check(request.session, request.owner)
     path, node = _valid_node(checks.pending, body.path)
     check_acl(node.acl, _MAY_READ, request.auth)
     return CheckVersionTxn(path, next_version(node.version, body.version))
@@ -567,10 +571,6 @@ def _full_path(path: str | None) -> str:
 
 # Dispatch, multi, sessions and reconfig
 
-_SET_DATA: Final = int(Op.SET_DATA)
-_DELETE: Final = int(Op.DELETE)
-_CHECK: Final = int(Op.CHECK)
-
 
 class MembershipView(Protocol):
     """The ensemble membership, as far as preparing a reconfig needs it."""
@@ -617,15 +617,10 @@ class Prep:
         checks = self.checks
         record: Record
         try:
-            if kind == _SET_DATA:  # Fast path: the two most frequent types skip the table lookup.
-                record = set_data(checks, request, kind, decode_set_data(request.body)[0])
-            elif kind == _CREATE:
-                record = create(checks, request, kind, decode_create(request.body)[0])
+            if kind in _NODE_OPS:
+                record = prepare_operation(checks, request, decode_node_request(kind, request.body)[0])
             elif kind in _SLICED_OPS:
                 return next(txn for txn in self.prepare_in_slices(request, zxid, time_ms) if txn is not None)
-            elif (known := _NODE_OPS.get(kind)) is not None:
-                decode, prepare = known
-                record = prepare(checks, request, kind, decode(request.body)[0])
             else:
                 self.zxid = zxid
                 record = _OTHER_OPS.get(kind, _unimplemented)(self, request)
@@ -685,51 +680,44 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     See client-protocol §7. SESSIONMOVED fails the request as a whole, because the connection must be closed.
     """
     checks = prep.checks
-    parts: list[Operation] = []  # Each holds its request, and then the record that is made from it.
     per_slice, bytes_max = checks.tree.slice_write_nodes, checks.options.txn_bytes_max
-    for op, body in iter_multi_ops(request.body):
-        parts.append(Operation(_create_type(body.flags) if type(body) is CreateRequest else op, body))
+    parts: list[NodeRequest] = []
+    for part in iter_multi_ops(request.body):
+        if part.op in (_CREATE, _CREATE2, _CREATE_CONTAINER):
+            part.op = _create_type(part.flags)
+        parts.append(part)
         if len(parts) % per_slice == 0:
             yield None
+    operations: list[Operation] = []
     done: list[SubTxn] = []
     size = 0
-    slice_end = per_slice
-    for part in parts:
-        if len(done) == slice_end:
-            slice_end += per_slice
+    for first in range(0, len(parts), per_slice):
+        if first:
             yield None
-        if size > bytes_max:
-            # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the peer
-            # links.
-            raise RequestTooLong(Code.BADARGUMENTS)
-        kind = part.type
-        try:
-            part.record = record = _prepare_operation(checks, request, kind, part.record)
-        except RequestFailed as failure:
-            if failure.code is Code.SESSIONMOVED:
-                raise
-            checks.pending.roll_back()
-            done.append(SubTxn(Op.ERROR, ErrorTxn(failure.code).encode()))
-            later = SubTxn(Op.ERROR, ErrorTxn(Code.RUNTIMEINCONSISTENCY).encode())
-            yield MultiTxn(done + [later] * (len(parts) - len(done)))
-            return
-        data = encode_record(record)
-        size += len(data)
-        done.append(SubTxn(kind, data))
+        check_session = True  # It can only expire or move between slices.
+        for part in parts[first : first + per_slice]:
+            if size > bytes_max:
+                # Expanding ``auth`` ACLs can turn a small request into a transaction too large for the log and the
+                # peer links.
+                raise RequestTooLong(Code.BADARGUMENTS)
+            try:
+                record = prepare_operation(checks, request, part, check_session)
+            except RequestFailed as failure:
+                if failure.code is Code.SESSIONMOVED:
+                    raise
+                checks.pending.roll_back()
+                done.append(SubTxn(Op.ERROR, ErrorTxn(failure.code).encode()))
+                later = SubTxn(Op.ERROR, ErrorTxn(Code.RUNTIMEINCONSISTENCY).encode())
+                yield MultiTxn(done + [later] * (len(parts) - len(done)))
+                return
+            check_session = False
+            data = encode_record(record)
+            size += len(data)
+            done.append(SubTxn(part.op, data))
+            operations.append(Operation(part.op, record))
     if len(parts) <= per_slice and size <= BYTES_PER_SLICE:
-        prep.operations = parts
+        prep.operations = operations
     yield MultiTxn(done)
-
-
-def _prepare_operation(checks: WriteChecks, request: WriteRequest, kind: int, body: Any) -> Record:
-    """Prepare one operation of a multi. Compiled code calls these functions directly, unlike those in a table."""
-    if kind == _SET_DATA:
-        return set_data(checks, request, kind, body)
-    if kind == _DELETE:
-        return delete(checks, request, kind, body)
-    if kind == _CHECK:
-        return check(checks, request, kind, body)
-    return create(checks, request, kind, body)
 
 
 def _create_type(flags: int) -> int:
@@ -738,7 +726,7 @@ def _create_type(flags: int) -> int:
     Raises:
         RequestFailed: MARSHALLINGERROR, for unknown flags.
     """
-    if flags not in _FLAGS:
+    if flags and flags not in _FLAGS:
         raise RequestFailed(Code.MARSHALLINGERROR)
     return _CREATE_CONTAINER if flags == _CONTAINER_FLAG else _CREATE
 
@@ -800,15 +788,7 @@ def _unimplemented(prep: Prep, request: WriteRequest) -> Record:
     raise RequestFailed(Code.UNIMPLEMENTED)
 
 
-_Decoder = Callable[[bytes], tuple[Record, int]]
-
-_NODE_OPS: Final[dict[int, tuple[_Decoder, Callable[[WriteChecks, WriteRequest, int, Any], Record]]]] = {
-    Op.CREATE2: (decode_create, create),
-    Op.CREATE_CONTAINER: (decode_create, create),
-    Op.CREATE_TTL: (CreateTtlRequest.decode_from, create),
-    Op.DELETE: (decode_path_version, delete),
-    Op.SET_ACL: (SetAclRequest.decode_from, set_acl),
-}
+_NODE_OPS: Final = frozenset((_CREATE, _CREATE2, _CREATE_CONTAINER, _CREATE_TTL, _DELETE, _SET_DATA, _SET_ACL))
 
 _OTHER_OPS: dict[int, Callable[[Prep, WriteRequest], Record]] = {
     Op.CREATE_SESSION: _create_session,

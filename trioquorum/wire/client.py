@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
+import msgspec
 from librt.strings import BytesWriter, read_i32_be, write_i32_be, write_i64_be
 
 from trioquorum.errors import Code, PeerProtocolError
@@ -14,6 +15,7 @@ from trioquorum.wire.records import (
     OPEN_ACL_LIST,
     REFUSED_WHEN_DISK_FULL,
     SYNC_CONNECTED,
+    Acl,
     ConnectRequest,
     ConnectResponse,
     CreateRequest,
@@ -22,6 +24,7 @@ from trioquorum.wire.records import (
     Op,
     PathVersionRequest,
     PathWatchRequest,
+    SetAclRequest,
     SetDataRequest,
     Xid,
 )
@@ -36,6 +39,14 @@ _EVENT = Struct(">iiqiii")
 _REPLY_HEADER_BYTES: Final = 16
 _EVENT_HEAD_BYTES: Final = 24
 _OPEN_ACL_LENGTH: Final = len(OPEN_ACL_BYTES)
+_CREATE: Final = int(Op.CREATE)
+_CREATE2: Final = int(Op.CREATE2)
+_CREATE_CONTAINER: Final = int(Op.CREATE_CONTAINER)
+_CREATE_TTL: Final = int(Op.CREATE_TTL)
+_DELETE: Final = int(Op.DELETE)
+_CHECK: Final = int(Op.CHECK)
+_SET_DATA: Final = int(Op.SET_DATA)
+_SET_ACL: Final = int(Op.SET_ACL)
 _PASSWORD_SALT = 0xB3415C00
 MULTI_END: Final = MultiHeader(-1, True, -1).encode()
 """Terminates the operations of a multi request and the results of its reply."""
@@ -93,43 +104,50 @@ def decode_path_watch(body: bytes, at: int = 0) -> tuple[str, bool]:
     return path, body[at] != 0
 
 
-def decode_create(body: bytes, start: int = 0) -> tuple[CreateRequest, int]:
-    """Decode the body of create, create2 or createContainer; return it and the offset after it.
+class NodeRequest(msgspec.Struct, gc=False):
+    """A decoded write to one znode, alone or in a multi. Fields that the opcode ``op`` lacks keep their defaults.
+
+    Compiled code builds and reads this several times faster than the jute records with the same fields.
+    """
+
+    op: int
+    path: str | None
+    version: int
+    data: bytes | None = None
+    acl: list[Acl] | None = None
+    flags: int = 0
+    ttl_ms: int = -1
+
+
+def decode_node_request(op: int, body: bytes, start: int = 0) -> tuple[NodeRequest, int]:
+    """Decode the body of a create, setData, delete, check or setACL; return it and the offset after it.
 
     Raises:
-        PeerProtocolError: the body is truncated.
+        PeerProtocolError: the body is truncated, or ``op`` is none of these.
     """
-    path, data, at = decode_text_and_buffer(body, start)
-    acl_end = at + _OPEN_ACL_LENGTH
-    if body[at:acl_end] != OPEN_ACL_BYTES or acl_end + 4 > len(body):
-        return CreateRequest.decode_from(body, start)
-    return CreateRequest(path, data, OPEN_ACL_LIST, read_i32_be(body, acl_end)), acl_end + 4
-
-
-def decode_set_data(body: bytes, start: int = 0) -> tuple[SetDataRequest, int]:
-    """Decode the body of setData; return it and the offset after it.
-
-    Raises:
-        PeerProtocolError: the body is truncated.
-    """
-    path, data, at = decode_text_and_buffer(body, start)
     try:
-        return SetDataRequest(path, data, read_i32_be(body, at)), at + 4
+        if op == _SET_DATA:
+            path, data, at = decode_text_and_buffer(body, start)
+            return NodeRequest(op, path, read_i32_be(body, at), data), at + 4
+        if op in (_CREATE, _CREATE2, _CREATE_CONTAINER):
+            path, data, at = decode_text_and_buffer(body, start)
+            acl_end = at + _OPEN_ACL_LENGTH
+            if body[at:acl_end] == OPEN_ACL_BYTES:
+                return NodeRequest(op, path, -1, data, OPEN_ACL_LIST, read_i32_be(body, acl_end)), acl_end + 4
+            create, at = CreateRequest.decode_from(body, start)
+            return NodeRequest(op, path, -1, data, create.acl, create.flags), at
+        if op in (_DELETE, _CHECK):
+            path, at = decode_text(body, start)
+            return NodeRequest(op, path, read_i32_be(body, at)), at + 4
     except IndexError:
-        raise PeerProtocolError("truncated setData: it has no version") from None
-
-
-def decode_path_version(body: bytes, start: int = 0) -> tuple[PathVersionRequest, int]:
-    """Decode the body of delete or check; return it and the offset after it.
-
-    Raises:
-        PeerProtocolError: the body is truncated.
-    """
-    path, at = decode_text(body, start)
-    try:
-        return PathVersionRequest(path, read_i32_be(body, at)), at + 4
-    except IndexError:
-        raise PeerProtocolError("truncated delete or check: it has no version") from None
+        raise PeerProtocolError(f"truncated request of type {op}") from None
+    if op == _CREATE_TTL:
+        ttl, at = CreateTtlRequest.decode_from(body, start)
+        return NodeRequest(op, ttl.path, -1, ttl.data, ttl.acl, ttl.flags, ttl.ttl), at
+    if op == _SET_ACL:
+        set_acl, at = SetAclRequest.decode_from(body, start)
+        return NodeRequest(op, set_acl.path, set_acl.version, None, set_acl.acl), at
+    raise PeerProtocolError(f"operation {op} is not a write to one znode")
 
 
 def reply(xid: int, zxid: int, err: int, body: bytes = b"") -> bytes:
@@ -175,11 +193,6 @@ def event_frame(event_type: int, path: str, zxid: int) -> bytes:
 
 
 _MULTI_HEADER_BYTES: Final = 9
-_CREATES: Final = frozenset(map(int, (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER)))
-_CREATE_TTL: Final = int(Op.CREATE_TTL)
-_DELETE: Final = int(Op.DELETE)
-_CHECK: Final = int(Op.CHECK)
-_SET_DATA: Final = int(Op.SET_DATA)
 _GET_DATA: Final = int(Op.GET_DATA)
 _GET_CHILDREN: Final = int(Op.GET_CHILDREN)
 
@@ -191,7 +204,17 @@ def decode_multi(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
         PeerProtocolError: the body is truncated or has an operation that a multi does not allow; the whole request
             fails.
     """
-    return list(iter_multi_ops(body, at))
+    return [(part.op, _as_record(part)) for part in iter_multi_ops(body, at)]
+
+
+def _as_record(part: NodeRequest) -> Record:
+    if part.op == _SET_DATA:
+        return SetDataRequest(part.path, part.data, part.version)
+    if part.op in (_DELETE, _CHECK):
+        return PathVersionRequest(part.path, part.version)
+    if part.op == _CREATE_TTL:
+        return CreateTtlRequest(part.path, part.data, part.acl, part.flags, part.ttl_ms)
+    return CreateRequest(part.path, part.data, part.acl, part.flags)
 
 
 def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
@@ -199,26 +222,17 @@ def decode_multi_read(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
     return list(iter_multi_read_ops(body, at))
 
 
-def iter_multi_ops(body: bytes, at: int = 0) -> Iterator[tuple[int, Record]]:
+def iter_multi_ops(body: bytes, at: int = 0) -> Iterator[NodeRequest]:
     """Decode the operations of a multi lazily, because there may be thousands."""
-    record: Record
     last_header_at = len(body) - _MULTI_HEADER_BYTES
     while at <= last_header_at:
         if body[at + 4]:  # The header's ``done`` flag.
             return
         op: int = read_i32_be(body, at)
-        at += _MULTI_HEADER_BYTES
-        if op == _SET_DATA:
-            record, at = decode_set_data(body, at)
-        elif op in (_DELETE, _CHECK):
-            record, at = decode_path_version(body, at)
-        elif op in _CREATES:
-            record, at = decode_create(body, at)
-        elif op == _CREATE_TTL:
-            record, at = CreateTtlRequest.decode_from(body, at)
-        else:
+        if op == _SET_ACL:
             raise PeerProtocolError(f"operation {op} is not allowed inside a multi")
-        yield op, record
+        part, at = decode_node_request(op, body, at + _MULTI_HEADER_BYTES)
+        yield part
     raise PeerProtocolError("truncated MultiHeader")
 
 
@@ -227,7 +241,7 @@ def needs_disk_space(op: int, body: bytes, at: int = 0) -> bool:
     if op != Op.MULTI:
         return op in REFUSED_WHEN_DISK_FULL
     try:
-        kinds = {kind for kind, _ in iter_multi_ops(body, at)}
+        kinds = {part.op for part in iter_multi_ops(body, at)}
     except PeerProtocolError:
         return True
     return not {Op.DELETE} <= kinds <= {Op.DELETE, Op.CHECK}
