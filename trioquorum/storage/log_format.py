@@ -110,7 +110,10 @@ class ParseResult(msgspec.Struct, gc=False):
 
 def encode_records(payloads: Sequence[bytes]) -> bytes:
     """Encode transactions as log records."""
-    if sum(map(len, payloads)) >= LONG_BYTES:
+    size = 0
+    for payload in payloads:
+        size += len(payload)
+    if size >= LONG_BYTES:
         # Large payloads are copied only once, and ``join`` releases the GIL.
         return b"".join([part for payload in payloads for part in _record_parts(payload)])
     out = BytesWriter()

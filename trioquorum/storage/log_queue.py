@@ -161,8 +161,9 @@ class LogQueue:
             while count < len(batch) and size + len(batch[count]) <= self._batch_bytes_max:
                 size += len(batch[count])
                 count += 1
-        self._waiting = batch[count:]
-        del batch[count:]
+            batch, self._waiting = batch[:count], batch[count:]
+        else:
+            self._waiting = []
         self._queued_bytes -= size
         self._batch_count = count
         self.batch_bytes = size

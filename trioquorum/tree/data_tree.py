@@ -273,11 +273,9 @@ class DataTree:
         write_i64_be(out, read_i64_be(tail, at + 16))
         write_i64_be(out, time_ms)
         write_i32_be(out, version)
-        write_i64_be(out, read_i64_be(tail, at + 36))  # cversion and aversion
-        write_i64_be(out, read_i64_be(tail, at + 44))
+        out.write(tail[-32:-16])  # cversion, aversion and ephemeralOwner
         write_i32_be(out, length)
-        write_i32_be(out, read_i32_be(tail, at + 56))
-        write_i64_be(out, read_i64_be(tail, at + 60))
+        out.write(tail[-12:])  # numChildren and pzxid
         tail = out.getvalue()
         node.record = record = tail if data is None or length <= INLINE_MAX else self._with_data(path, data, tail)
         self.nodes.changed(path, node)
