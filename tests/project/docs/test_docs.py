@@ -3,7 +3,6 @@
 import ast
 import re
 import shlex
-import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
@@ -17,7 +16,6 @@ from typer.main import get_command
 from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read
 from trioquorum import __version__, cli
 from trioquorum.cli.znodes import ClientExit
-from trioquorum.config import load_peers_toml
 from trioquorum.process.lifecycle import Exit
 
 OF_OTHERS = {
@@ -77,17 +75,8 @@ def test_every_command_and_option_has_help() -> None:
             assert option.help.rstrip("].").strip(), f"{name} {option.opts[0]} has no help"
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES_NOT_FOLLOWED if blocks(page, "toml")])
-def test_documented_configs_load_for_every_peer(page: str, tmp_path: Path) -> None:
-    """What a page shows belongs together; without peers it is added to the file that has them."""
-    shown = "".join(blocks(page, "toml"))
-    if "[[peer]]" not in shown:
-        shown = next(it for it in blocks("ops/docs/production.md", "toml") if "[[peer]]" in it) + shown
-    file = tmp_path / "peers.toml"
-    file.write_text(shown)
-    ids = [peer["id"] for peer in tomllib.loads(shown)["peer"]]
-    assert len(ids) > 1
-    assert [load_peers_toml(file, i, tmp_path).my_id for i in ids] == ids
+def test_every_documented_config_is_on_a_page_that_a_test_follows() -> None:
+    assert [page for page in PAGES_NOT_FOLLOWED if blocks(page, "toml")] == []
 
 
 @pytest.mark.parametrize("page", PAGES)
