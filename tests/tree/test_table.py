@@ -23,7 +23,7 @@ from trioquorum.tree.node import (
     unpack,
 )
 from trioquorum.tree.table import DIRTY_MAX, READ_CACHE_MAX, NodeTable
-from trioquorum.wire.records import CONTAINER_OWNER, Acl, Perm
+from trioquorum.wire.records import CONTAINER_OWNER, Acl, Perm, Stat
 
 LONGS = st.sampled_from((0, 1, 2, 1 << 40, -1))
 INTS = st.sampled_from((0, 1, -1, 2**31 - 1, -(2**31)))
@@ -119,6 +119,22 @@ def test_ephemerals_are_packed_and_can_be_deleted() -> None:
     assert tree.delete("/e", 3) == 0
     assert (tree.ephemerals, tree.data_bytes) == ({}, size - len("/edata"))
     assert tree.digest == sum(node_digest(path, node) for path, node in tree.nodes.items())
+
+
+@pytest.mark.parametrize("keeps_digest", [True, False])
+def test_every_way_of_reading_a_parent_shows_its_current_stat(keeps_digest: bool) -> None:
+    tree = DataTree(keeps_digest=keeps_digest)
+    tree.create("/a", b"", None, 0, -1, 1, 1)
+    tree.create("/a/b", b"", None, 0, -1, 2, 2)
+    assert Stat.decode(tree.nodes.packed("/a").stat).pzxid == 2
+    tree.create("/a/c", b"", None, 0, -1, 7, 7)
+    tree.delete("/a/b", 3)  # A replay must not lower the pzxid.
+    stat = stat_of(tree, "/a")
+    assert (stat.cversion, stat.num_children, stat.pzxid) == (3, 1, 7)
+    tree.delete("/a/c", 8)
+    _change_other_nodes(tree)
+    stat = stat_of(tree, "/a")
+    assert (stat.cversion, stat.num_children, stat.pzxid) == (4, 0, 8)
 
 
 def test_node_is_packed_after_losing_its_children() -> None:

@@ -35,13 +35,13 @@ from trioquorum.tree.node import (
     Owners,
     ShardedChildren,
     StoredNode,
-    client_cversion,
     get_tail,
     new_record,
     pzxid_of,
     restored_record,
     set_tail,
     summarize,
+    update_child_stat,
 )
 from trioquorum.tree.paths import CONFIG, QUOTA, ROOT, SYSTEM, parent_of
 from trioquorum.tree.table import NodeTable
@@ -178,7 +178,7 @@ class DataTree:
                 if path == CONFIG:
                     self.set_acl(path, READ_ACL, -1)
         for parent in self.nodes.parents():
-            _update_child_stat(parent, pzxid_of(parent))
+            update_child_stat(parent, pzxid_of(parent))
         self.acls.drop_unused()
         quotas.load(self.nodes, self.quotas)
 
@@ -240,7 +240,7 @@ class DataTree:
         acl_id = OPEN_ACL_ID if stored is None else self._remove_node(parent, path, stored)
         if not more:
             pzxid = pzxid_of(parent)
-            _update_child_stat(parent, zxid if zxid > pzxid else pzxid)  # noqa: FURB136 - faster than max()
+            parent.pending_pzxid = zxid if zxid > pzxid else pzxid  # noqa: FURB136 - faster than max()
             nodes.changed(parent_path, parent)
         if stored is None:
             return Code.NONODE
@@ -344,10 +344,9 @@ class DataTree:
         if cversion == -1:
             cversion = parent.cversion + 1
         if cversion <= parent.cversion:
-            _update_child_stat(parent, pzxid_of(parent))
+            update_child_stat(parent, pzxid_of(parent))
             return
-        parent.cversion = cversion
-        _update_child_stat(parent, zxid)
+        parent.cversion, parent.pending_pzxid = cversion, zxid
         self.nodes.changed(path, parent)
 
     def _remove_node(self, parent: Node, path: str, stored: StoredNode) -> int:
@@ -383,20 +382,3 @@ class DataTree:
 
 TreeFactory = Callable[[], DataTree]
 """A factory for empty trees with this server's options."""
-
-
-def _update_child_stat(node: Node, pzxid: int) -> None:
-    """Update the stat fields that depend on the children: cversion, numChildren and pzxid."""
-    children = 0 if node.children is None else len(node.children)
-    record = node.record
-    tail = record if isinstance(record, bytes) else record.stat
-    out = BytesWriter()
-    out.write(tail[:-32])
-    write_i32_be(out, client_cversion(node.cversion, children))
-    out.write(tail[-28:-12])
-    write_i32_be(out, children)
-    write_i64_be(out, pzxid)
-    if tail is record:
-        node.record = out.getvalue()
-    else:
-        set_tail(node, out.getvalue())

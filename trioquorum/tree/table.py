@@ -8,7 +8,8 @@ Most nodes have no children and small data, and are packed into one ``bytes`` (`
 a copy, and a caller that modifies a node must call ``changed``. Two caches keep nodes in use unpacked:
 
 - modified nodes, until ``DIRTY_MAX`` nodes have changed, so that a node that changes many times in a row is packed
-  once. It is hashed only when the digest is requested, or when it is packed;
+  once. It is hashed only when the digest is requested, or when it is packed. A parent's stat is rewritten only when
+  it is read or hashed, not for every child;
 - the last ``READ_CACHE_MAX`` nodes read, so that repeated reads of a node do not unpack it each time.
 """
 
@@ -27,6 +28,7 @@ from trioquorum.tree.node import (
     new_record,
     pack,
     unpack,
+    update_child_stat,
 )
 from trioquorum.tree.paths import ROOT, parent_of
 
@@ -92,6 +94,8 @@ class NodeTable:
         """Return the unpacked node at ``path``, or None."""
         node = self._dirty.get(path) or self._read_cache.get(path)
         if node is not None:
+            if node.pending_pzxid is not None:
+                update_child_stat(node, node.pending_pzxid)
             return node
         stored = self._find(path)
         if not isinstance(stored, bytes):
@@ -103,8 +107,7 @@ class NodeTable:
 
     def packed(self, path: str) -> StoredNode | None:
         """Return the node at ``path`` in its stored form, without unpacking it; cheaper for a full tree walk."""
-        node = self._dirty.get(path)
-        return self._find(path) if node is None else node
+        return self.get(path) if path in self._dirty else self._find(path)
 
     def _find(self, path: str) -> StoredNode | None:
         parent = self._parents.get(path[: path.rfind("/")] or ROOT)
@@ -116,7 +119,7 @@ class NodeTable:
         return None if children is None else children.get(path)
 
     def as_parent(self, path: str) -> Node | None:
-        """Return the node at ``path`` for adding or removing a child; None if it does not exist."""
+        """Return the node at ``path`` for adding or removing a child, or None. Its stat may be out of date."""
         parent = self._parents.get(path)
         if parent is None:
             parent = self.get(path)
@@ -126,7 +129,7 @@ class NodeTable:
         return parent
 
     def child(self, parent: Node, path: str) -> StoredNode | None:
-        """Like ``packed``, for a node whose parent is known."""
+        """Return a child in its stored form, for removing it. Its stat may be out of date."""
         node = self._dirty.get(path)
         if node is not None:
             return node
@@ -220,8 +223,10 @@ class NodeTable:
         return self._sum
 
     def _hash_dirty(self) -> None:
-        if self._keeps_digest:
-            for path, node in self._unhashed.items():
+        for path, node in self._unhashed.items():
+            if node.pending_pzxid is not None:
+                update_child_stat(node, node.pending_pzxid)
+            if self._keeps_digest:
                 old: int = node.digest
                 new = node_digest(path, node)
                 self._sum += new - old
