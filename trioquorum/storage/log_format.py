@@ -16,7 +16,6 @@ end either, since a lost block reads as zeros: the reader searches the rest of t
 """
 
 import re
-from collections.abc import Sequence
 from enum import Enum
 from struct import Struct
 from typing import Final
@@ -108,7 +107,7 @@ class ParseResult(msgspec.Struct, gc=False):
     need: int = 0
 
 
-def encode_records(payloads: Sequence[bytes]) -> bytes:
+def encode_records(payloads: list[bytes]) -> bytes:
     """Encode transactions as log records."""
     size = 0
     for payload in payloads:

@@ -23,7 +23,7 @@ Whatever reads from the network asks ``has_capacity`` afterwards, and stops read
 This module is compiled, so everything that waits is in ``log_writer``.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from trioquorum.events import Events, SlowFlush
@@ -125,7 +125,7 @@ class LogQueue:
         self.flushes = Summary()
         self.batches = Summary()
 
-    def append(self, records: Sequence[tuple[int, bytes]]) -> int:
+    def append(self, records: list[tuple[int, bytes]]) -> int:
         """Queue (zxid, payload) records and return their total payload size.
 
         Never blocks; see ``LogWriter.wait_for_capacity`` for backpressure.

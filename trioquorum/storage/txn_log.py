@@ -403,7 +403,7 @@ class TxnLog:
         Raises:
             DiskFailed: the state on disk is unknown; the peer stops.
         """
-        data = encode_records(payloads)
+        data = encode_records(list(payloads))
         new_file = False
         if self._file is None:
             await self.completeness.persist_loss()
