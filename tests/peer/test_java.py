@@ -128,8 +128,11 @@ async def test_java_peer_with_lower_id_is_dialled_with_java_hello() -> None:
 
 @pytest.mark.realtime
 @pytest.mark.timeout(20)
-async def test_java_peer_with_higher_id_is_asked_to_call_back() -> None:
+async def test_java_peer_with_higher_id_is_asked_to_call_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Java dials only once the request's link is closed, so it must be closed before the wait for the call-back."""
+    monkeypatch.setattr("trioquorum.peer.java.CALL_BACK_S", 3600)
     async with one_peer() as peer:
+        peer.mesh._handshake_timeout_s = 3600
         listener = await peer.listen(3)
         peer.mesh.send(3, note(2))
         asked = await peer.accept(listener)

@@ -5,6 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
@@ -26,7 +27,7 @@ from trioquorum_transports.memory import MemoryNetwork
 
 
 class Audience:
-    """A fake for the election links, the election and the client ports that records the election's configuration."""
+    """A fake for the election links, the election and the client ports that records how they are configured."""
 
     def __init__(self) -> None:
         self.votes_by: list[int] = []
@@ -37,10 +38,14 @@ class Audience:
         self.votes_by = [committed.version, last_seen.version]
         self.former = former
 
-    def ignore(self, *_: object) -> None:
-        pass
+    def set_members(self, addresses: dict[int, Address]) -> None:
+        self.dials = addresses
 
-    set_members = set_my_address = set_addresses = ignore
+    def set_my_address(self, address: Address) -> None:
+        self.listens_at = address
+
+    def set_addresses(self, addresses: tuple[Address, ...]) -> None:
+        self.serves_at = addresses
 
 
 @pytest.mark.parametrize("cancelled_s", [0.5, 1.5])
@@ -68,6 +73,22 @@ async def test_membership_change_notifies_listeners_despite_cancellation(
     assert members.last_seen.version == new.version
     assert audience.votes_by == [new.version if step == "activate" else 0, new.version]
     assert [type(event) for event in seen] == [MembershipChanged if step == "activate" else MembershipProposed]
+
+
+async def test_reconfiguration_moves_the_election_links(autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS, start=False) as ensemble:
+        config = ensemble.peers[1].config
+    written = config.quorum_config()
+    members = Members(config, await Membership.load(MemoryDisk(), written), Events())
+    audience: Any = Audience()
+    members.attach(audience, audience)
+    moved = [msgspec.structs.replace(it, election=f"memory://peer{sid}:9999") for sid, it in written.members.items()]
+    new = QuorumConfig(moved, 1 << 32)
+    await members.propose(new)
+    await members.activate(new, 1, None)
+    assert audience.listens_at == Address("memory", "peer1", 9999)
+    assert audience.dials == {sid: Address("memory", f"peer{sid}", 9999) for sid in (2, 3)}
+    assert audience.serves_at == members.my_client_addresses()
 
 
 async def test_former_server_list_counts_until_a_leader_is_established(autojump_clock: MockClock) -> None:

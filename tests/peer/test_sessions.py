@@ -156,3 +156,21 @@ async def test_session_timeouts_restart_when_leader_starts_serving(autojump_cloc
         (expired,) = events_of(ensemble, SessionExpired)
         assert expired.event.session == client.session
         assert FULL_TIMEOUT_S < expired.time_s - led_since <= FULL_TIMEOUT_S + 2 * TICK_S
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# A client that only sends pings is known to the leader only through its server's replies to heartbeats.
+
+
+@pytest.mark.parametrize(
+    ("peer", "masters"), [(1, []), (4, []), (4, [1])], ids=["follower", "observer", "via a master"]
+)
+async def test_pings_at_a_learner_keep_the_session_alive(peer, masters, autojump_clock: MockClock) -> None:
+    async with open_ensemble(MemoryNetwork(), observers=1, observer_masters=masters, settings=SETTINGS) as ensemble:
+        assert await ensemble.wait_serving() != peer
+        async with session(ensemble, peer, timeout_ms=int(TIMEOUT_S * 1000)) as client:
+            for _ in range(4):
+                await trio.sleep(TIMEOUT_S / 2)
+                await client.send(PING)
+                await client.reply()
+            assert not events_of(ensemble, SessionExpired)

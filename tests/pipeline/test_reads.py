@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.kit.frame_client import session
+from tests.kit.frame_client import Raw, session
 from tests.kit.raw_clients import exists, request
 from tests.tree.kit import at, create, set_acl, set_data
 from trioquorum.errors import Code
@@ -52,3 +52,16 @@ async def test_malformed_read_gets_one_error_reply_and_the_session_continues(aut
                 await client.send(request(1, op, b"\0\0"), exists(2))
                 replies = [await client.reply(), await client.reply()]
                 assert [(it.xid, it.err) for it in replies] == [(1, Code.MARSHALLINGERROR), (2, Code.OK)]
+
+
+@pytest.mark.parametrize("xid", [0, 2])
+async def test_read_that_waited_for_a_write_leaves_no_outstanding_request(autojump_clock, xid):
+    """Only positive xids count as outstanding, as in ZooKeeper."""
+    async with open_ensemble(MemoryNetwork(), peers=1, flush_latency_s=0.1) as ensemble:
+        await ensemble.wait_serving()
+        async with session(ensemble, 1) as client:
+            await client.send(request(1, Op.CREATE, create("/a").encode()), exists(xid, "/a"))
+            assert [(await client.reply()).xid, (await client.reply()).xid] == [1, xid]
+            monitor = await Raw.dial(ensemble, 1)
+            await monitor.send(b"srvr")
+            assert b"Outstanding: 0\n" in await monitor.receive()

@@ -335,6 +335,19 @@ def test_only_an_empty_peer_learns_the_server_list_and_only_from_a_serving_voter
     assert (ServerListSeen(listed) in effects) == reported
 
 
+@pytest.mark.parametrize("leader", [3, NO_VOTE], ids=["with a vote", "without a vote"])
+def test_peer_that_joins_a_newer_round_reports_only_the_voters_received_in_it(leader: int) -> None:
+    """A voter that was received in an older round may be unreachable by now, and must not count as connected."""
+    world = World(QuorumConfig(members([1, 2, 3, 4, 5])))
+    world.look(1)
+    machine = world.machines[1]
+    machine.on_notification(2, looking(2, 0, round_=1, epoch=0))
+    effects = machine.on_notification(3, looking(leader, 0, round_=7, epoch=0))
+    (vote,) = [effect.note for effect in effects if isinstance(effect, SendAll)]
+    assert vote.round == 7
+    assert set(vote.connectivity.receives) - {1} == {3}
+
+
 # ----------------------------------------------------------------------------------------------------------------------
 # Whatever is lost, repeated or overtaken, a stable net in the end has one leader.
 

@@ -105,7 +105,9 @@ class Hunter:
             self._journal.add(bug.name, check, outcome if confirmed else Outcome(""))
 
     def _fails(self, check: Check, bug: Bug | None) -> bool:
-        with closing(run_forked([self._trial(check)], lambda: bug and self._planter.plant(bug))) as outcomes:
+        # A test may wait for a timeout of the product and still pass, so it gets as much time as in CI.
+        trial = msgspec.structs.replace(self._trial(check), wall_s=SURVEY_WALL_S)
+        with closing(run_forked([trial], lambda: bug and self._planter.plant(bug))) as outcomes:
             return bool(next(outcomes)[1].failure)
 
     def _trial(self, check: Check) -> Trial:
