@@ -5,6 +5,7 @@ metric. A line is ``KIND NAME``, followed by `` :: DETAIL`` if there is more to 
 written to the snapshot. A removal or an incompatible change is reported, and leaves the snapshot as it is.
 """
 
+import argparse
 import ast
 import dis
 import inspect
@@ -285,4 +286,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     main()

@@ -1,5 +1,6 @@
 """Generates the reference of all commands from their declarations: ``.venv/bin/python ops/docgen/commands.py``."""
 
+import argparse
 import inspect
 import re
 from collections import Counter
@@ -110,4 +111,5 @@ def _list(rows: list[str]) -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     PAGE.write_text(page(), "utf-8")

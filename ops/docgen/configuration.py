@@ -3,6 +3,7 @@
 Usage: ``.venv/bin/python ops/docgen/configuration.py``
 """
 
+import argparse
 import ast
 import inspect
 from collections.abc import Iterable, Iterator, Mapping
@@ -124,4 +125,5 @@ def _rows(*head: str, rows: Iterable[tuple[str, ...]]) -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     PAGE.write_text(page())

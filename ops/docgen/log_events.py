@@ -1,5 +1,6 @@
 """Generates the reference of all log events from their classes: ``.venv/bin/python ops/docgen/log_events.py``."""
 
+import argparse
 import inspect
 import re
 from collections.abc import Iterator
@@ -66,4 +67,5 @@ def _row(kind: type[Event]) -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     PAGE.write_text(page())

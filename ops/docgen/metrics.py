@@ -3,6 +3,7 @@
 Usage: ``.venv/bin/python ops/docgen/metrics.py``
 """
 
+import argparse
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -178,4 +179,5 @@ def _types(names: set[str]) -> dict[str, str]:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     PAGE.write_text(page(), "utf-8")

@@ -18,8 +18,8 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(trylast=True)  # After -m and -k, so that only the selected tests are dealt.
 def pytest_collection_modifyitems(config, items):
-    kept = [item for item in items if config.getoption("--nightly") or not item.get_closest_marker("nightly")]
-    ids = {item.nodeid for item in kept}
+    ids = {item.nodeid for item in items if config.getoption("--nightly") or not item.get_closest_marker("nightly")}
+    ids |= {item.nodeid for item in items if item.nodeid in config.args}  # A case that is named by its id always runs.
     if text := config.getoption("--slice"):
         match = re.fullmatch(r"(\d+)/(\d+)", text)
         if not match or not 1 <= int(match[1]) <= int(match[2]):

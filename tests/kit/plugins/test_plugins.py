@@ -164,6 +164,7 @@ def test_nightly_cases_run_only_on_request_and_slices_partition_them(run):
     assert (len(in_ci), len(first), len(second)) == (4, 8, 8)
     assert sorted(in_ci + first + second) == list(range(20))
     assert selected("--nightly", "-m", "nightly", "--slice=1/2", "--randomly-seed=7") == first
+    assert selected(f"test_it.py::test_matrix[{first[0]}]") == first[:1]
     assert run(MATRIX, "-p", "tests.kit.plugins.nightly", "--slice=3/2").returncode == pytest.ExitCode.USAGE_ERROR
 
 
