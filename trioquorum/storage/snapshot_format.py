@@ -279,7 +279,7 @@ class SnapshotParser:
             rest = len(self._data) - at
         if rest:
             if rest != _LONG.size + _SEAL.size:
-                raise CorruptSnapshot(f"{rest} unexpected bytes after the end of the snapshot")
+                raise CorruptSnapshot("the snapshot is truncated, or has unexpected data after its end")
             self._check_seal(at, _LONG.size)
             self.last_zxid = _LONG.unpack_from(self._data, at)[0]
 

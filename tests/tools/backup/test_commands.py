@@ -159,6 +159,17 @@ def test_corrupt_backup_is_rejected(source: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_restore_reports_truncated_backup_as_damaged(source: Path, tmp_path: Path, options) -> None:
+    manifest = backed_up(source, tmp_path / "backup")
+    snapshot = tmp_path / "backup" / manifest["snapshot"]
+    snapshot.write_bytes(snapshot.read_bytes()[:-20])
+    code, _, err = run("restore", tmp_path / "backup", tmp_path / "new", *options)
+    assert code == 10
+    for part in ("the backup is damaged", manifest["snapshot"], "truncated", "restore a different backup"):
+        assert part in err
+
+
 def test_failed_backup_leaves_no_partial_output(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device", str(tmp_path / "backup"))

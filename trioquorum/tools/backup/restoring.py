@@ -78,7 +78,10 @@ def restore(
         OSError: a file cannot be written.
     """
     archive.require_different(data_dirs)
-    manifest, tree = archive.read(backup, done)
+    try:
+        manifest, tree = archive.read(backup, done)
+    except CorruptSnapshot as error:
+        raise CorruptSnapshot(f"the backup is damaged: {error}; restore a different backup") from None
     current = max(manifest.epoch, zxid_epoch(tree.last_zxid), 1)
     if epoch and not current <= epoch <= EPOCH_MAX:
         raise ConfigError(f"--epoch {epoch}: choose {current} to {EPOCH_MAX}")
