@@ -121,7 +121,7 @@ class DiskFailed(StorageError):
 
 
 class DiskFull(DiskFailed):
-    """A write ran out of space (storage/) and the on-disk state is known: recover from it once space is free."""
+    """A write failed because the disk is full. The stored data is intact, and can be loaded once space is free."""
 
 
 class RoleEnded(TrioquorumError):
@@ -180,8 +180,9 @@ class Code(IntEnum):
 class RequestFailed(TrioquorumError):
     """A request failed. This is the base class of all request errors, like ZooKeeper's ``KeeperException``.
 
-    ``code`` is the result code, ``path`` the znode including the chroot, and ``reason`` an optional explanation. The
-    constructor returns the subclass for the code, if there is one.
+    ``code`` is ZooKeeper's error code, ``path`` is the znode's full path including the chroot, and ``reason`` is an
+    optional explanation. Calling ``RequestFailed(code)`` creates an instance of the subclass for that code, such as
+    ``NoNodeError``, if there is one.
     """
 
     def __new__(cls, code: Code | None = None, *_: object, **__: object) -> Self:
@@ -307,8 +308,8 @@ class QueryTimedOut(RequestTimeoutError, TimedOut):
 class TransactionFailed(RequestFailed):
     """A transaction was rolled back, because one of its operations failed.
 
-    ``code`` is the error, ``at`` the index of the failed operation, ``path`` its znode, and ``codes`` has one result
-    code per operation.
+    ``at`` is the index of the operation that failed, ``code`` is its error code, and ``path`` is its znode. ``codes``
+    has one result code for each operation of the transaction.
     """
 
     def __init__(self, codes: list[Code], paths: Sequence[str] = ()) -> None:

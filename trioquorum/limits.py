@@ -54,10 +54,16 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Unread response bytes above which a client is disconnected."""
 
     client_requests_inflight_max: int = 1000
-    """Maximum requests in flight in the ensemble; above it, connections with outstanding requests are not read."""
+    """Maximum requests in flight in the ensemble.
+
+    Above this limit, the server stops reading from clients that are still waiting for a response.
+    """
 
     client_bytes_inflight_max: int = 256 << 20
-    """Maximum bytes of large requests in flight at this server; above it, the same connections are not read."""
+    """Maximum bytes of large requests in flight at this server.
+
+    Above this limit, the server stops reading from clients that are still waiting for a response.
+    """
 
     client_sessionless_ms: int = 10_000
     """Timeout for a new connection to send its connect request."""
@@ -126,12 +132,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Chunk size for sending a snapshot to a learner."""
 
     slice_read_nodes: int = SLICE_READ_NODES
-    """Znodes that a long read lists or counts before other clients are served; a quarter as many for a multiRead, and
-    half as many restored watches.
+    """The number of znodes that a long read processes before it pauses to let other clients be served.
+
+    A multiRead pauses after a quarter of this number. Restoring a reconnected client's watches pauses after half.
     """
 
     slice_write_nodes: int = SLICE_WRITE_NODES
-    """Znodes that a multi or the end of a session checks or changes before other clients are served."""
+    """The number of znodes that a multi or a session's cleanup processes before other clients get a turn."""
 
     epoch_txns_max: int = 0xFFFFFFFE
     """Maximum transactions per epoch; after that the leader starts a new epoch."""

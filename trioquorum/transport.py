@@ -15,8 +15,8 @@ A custom transport can be as short as this one, for peers that are connected thr
         def _here(self, address):
             return Address("tcp", LOOPBACK, address.port)
 
-Register it in the entry-point group ``trioquorum.transports``, as ``tunnel = "package.module:Tunnels"``. The
-suite in ``tests/transports`` defines the contract of a transport.
+Register your transport class in the entry-point group ``trioquorum.transports``, under the name of its address scheme:
+``tunnel = "package.module:Tunnels"``. The tests in ``tests/transports`` define how a transport must behave.
 """
 
 from collections.abc import Callable, Iterable
@@ -104,10 +104,11 @@ class Address(msgspec.Struct, frozen=True, order=True):
 class Link(Protocol):
     """A bidirectional, ordered channel of whole frames.
 
-    One task may send while another receives; two tasks must not send, or receive, concurrently. Either end may close at
-    any time: ``send`` and ``receive`` then raise ``LinkClosed`` on both ends, after the frames that had already arrived
-    were received. A cancelled ``send`` may break the link, but never delivers a partial frame; a cancelled ``receive``
-    loses nothing.
+    One task may send while another receives, but two tasks must not both send, or both receive, at the same time. A
+    cancelled ``send`` may break the link, but never delivers part of a frame. A cancelled ``receive`` loses nothing.
+
+    Either end may close the link at any time. ``send`` and ``receive`` then raise ``LinkClosed`` at both ends, but
+    ``receive`` first returns the frames that had already arrived.
     """
 
     @property
@@ -141,8 +142,8 @@ class NowaitLink(Link, Protocol):
     def send_nowait(self, frame: bytes) -> int | None:
         """Send one frame if possible without blocking; return the number of bytes left for ``send_rest``.
 
-        ``None`` means that nothing was sent: call ``send``, which sends the frame or raises. Never called while
-        ``send`` or ``send_rest`` is in progress.
+        A result of ``None`` means that nothing was sent. The caller then uses ``send``, which sends the frame or raises
+        an error. This method is never called while ``send`` or ``send_rest`` is in progress.
         """
 
     async def send_rest(self) -> None:

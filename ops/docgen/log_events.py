@@ -21,9 +21,9 @@ A server logs one line per event to stderr. `--log-level` sets the lowest level 
 `info`, `warning`, `error`), and `--log-json` makes each line a JSON object. Besides the fields below, every event has
 `timestamp`, `level`, `event` (its name) and `server` (the peer's id). The fields `session` and `*zxid` are hexadecimal.
 
-Three kinds of lines are plain messages instead of events: warnings about the configuration at startup, an admin or
-metrics port that cannot be opened, and the line that begins with `ready`. The [runbook](../runbook.md) says
-what to do about errors and warnings.
+A few log lines are plain text instead of events: warnings about the configuration at startup, the error when an admin
+or metrics port cannot be opened, and the startup line that begins with `ready`. The [runbook](../runbook.md) says what
+to do about errors and warnings.
 """
 
 _SECTION_OR_CLASS: Final = re.compile(r"^# ([^\n]+)\.\n\n|^class (\w+)\(", re.MULTILINE)

@@ -28,9 +28,11 @@ BACKLOG: Final = 128  # links waiting to be accepted; further connection attempt
 class MemoryNetwork:
     """A simulated network: listeners, links between nodes, and injected faults. Deterministic; tied to one Trio run.
 
-    Faults apply to pairs of nodes and take effect immediately, on existing and future links. ``tap`` is called with
-    every frame as it is sent. It must not block; if it raises, the sender gets the exception and the frame is not sent.
-    Set it before any link is opened.
+    A fault applies to a pair of nodes. It takes effect immediately, on their existing and future links.
+
+    To observe the traffic, set the attribute ``tap`` to a function before any link is opened. It is called with every
+    frame as the frame is sent, and must not block. If it raises, the sender gets the exception and the frame is not
+    sent.
     """
 
     def __init__(self) -> None:
@@ -68,11 +70,11 @@ class MemoryNetwork:
         self._path(a, b).delay_s = delay_s
 
     def bandwidth(self, a: str, b: str, bytes_per_s: float | None) -> None:
-        """Limit the bandwidth between ``a`` and ``b`` in each direction, shared by all their links; ``None`` is no
-        limit.
+        """Limit the total bandwidth between ``a`` and ``b`` in each direction; ``None`` removes the limit.
 
-        Frames are transmitted one after another. Frames in flight keep their arrival time, unless the limit is removed,
-        in which case they count as transmitted.
+        All links between the two nodes share the bandwidth, so their frames are transmitted one after another. A new
+        limit does not change the arrival time of frames that were already sent. Removing the limit ends their wait for
+        bandwidth.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.bytes_per_s = math.inf if bytes_per_s is None else bytes_per_s
@@ -93,9 +95,9 @@ class MemoryNetwork:
     ) -> None:
         """Break links between ``a`` and ``b`` in the middle of a frame, with probability ``rate`` per frame.
 
-        That frame is lost, and earlier ones arrive. On links to ``stream_ports``, where frames are chunks of a byte
-        stream, a random prefix of the frame arrives too. On those links ``seam`` is consulted for each chunk first, and
-        can choose the exact byte.
+        The frame at which a link breaks is lost, and earlier frames arrive. Links to the ports in ``stream_ports``
+        carry a byte stream, so a random prefix of that frame arrives too. To choose the exact byte on those links, pass
+        ``seam``: a function that receives each frame, and returns the offset at which to break, or 0.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.break_rate, path.breaks, path.stream_ports = rate, random, frozenset(stream_ports)

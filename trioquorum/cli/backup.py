@@ -71,9 +71,9 @@ def backup(
 ) -> None:
     """Back up a running ensemble into a directory, consistent as of one transaction.
 
-    The command joins the leader as a temporary observer. For a standalone server it reads the data directory instead,
-    whether or not the server is running. If the peers use the --link-... options of `serve`, pass the same options
-    here.
+    The command connects to the leader as a temporary observer, and receives a copy of the data. A standalone server has
+    no observers, so the command reads its data directory instead, whether or not the server is running. If the peers
+    use the --link-... options of `serve`, pass the same options here.
     """
     from trioquorum.admin.settings import read_token
     from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
@@ -153,8 +153,10 @@ def restore(
 ) -> None:
     """Create the data directories of a new ensemble, of any size, from a backup.
 
-    Stop all servers, restore the directories of all peers, then start them. Sessions are kept: a client can resume
-    its session unless it has seen more than the backup holds. The others expire with their ephemerals.
+    Stop all servers, restore the directories of all peers, then start them.
+
+    The backup includes the sessions. A client can resume its session unless it has seen a write that was made after the
+    backup. Sessions that are not resumed expire, which deletes their ephemeral znodes.
     """
     from trioquorum.tools.backup.restoring import restore as fill
 

@@ -12,8 +12,8 @@ import sys
 def main() -> None:
     """Run the ``trioquorum`` command.
 
-    Until a server installs its own signal handlers there is nothing to shut down, so a signal exits immediately.
-    Without a handler, PID 1 of a container would not receive SIGTERM at all.
+    During startup, SIGINT and SIGTERM end the process immediately, because there is nothing to shut down yet. A server
+    later installs its own signal handlers.
     """
     serving = sys.argv[1:2] == ["serve"]
 
@@ -21,6 +21,7 @@ def main() -> None:
         del frame
         os._exit(0 if serving else 128 + number)
 
+    # Without a handler, PID 1 of a container would not receive SIGTERM at all.
     for number in (signal.SIGINT, signal.SIGTERM):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, leave)

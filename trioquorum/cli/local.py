@@ -49,7 +49,8 @@ def ensemble(
 ) -> None:
     """Run a local ensemble on loopback, one process per peer, until Ctrl-C.
 
-    To change a setting, edit the peers.toml in --data-dir. An edited file is kept, and determines the peers and ports.
+    The command writes a peers.toml to --data-dir. To change a setting, edit that file. Later runs keep an edited file,
+    and take the peers and their ports from it.
     """
     from trioquorum.tools.local.ensemble import PEERS_FILE, assign_ports, page_port, read_edited_peers
 
@@ -139,8 +140,8 @@ def run(
 ) -> None:
     """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code.
 
-    ZOOKEEPER_HOST, ZOOKEEPER_PORT and ZOOKEEPER_URL are set too. The command replaces this process, and so receives all
-    signals; on Windows it is a child process.
+    The environment variables ZOOKEEPER_HOST, ZOOKEEPER_PORT and ZOOKEEPER_URL are set too. Your command replaces the
+    trioquorum process, so it receives signals directly. On Windows, it runs as a child process instead.
     """
     try:
         if not 0 <= port <= PORT_MAX:

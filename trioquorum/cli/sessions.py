@@ -25,8 +25,8 @@ def sessions(
 ) -> None:
     """List the sessions of all servers, with their clients and ephemerals.
 
-    The servers must allow the four-letter words cons and dump, which by default they do only for their own machine.
-    Exits with 3 if a member could not be queried.
+    The command reads the sessions with ZooKeeper's diagnostic commands (four-letter words) `cons` and `dump`. By
+    default, a server accepts these only from its own machine. Exits with 3 if a server could not be queried.
     """
     from trioquorum.tools.monitor.sessions import list_sessions
 

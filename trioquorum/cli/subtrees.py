@@ -35,9 +35,11 @@ async def export(
 ) -> None:
     """Write a znode and its descendants, with data and ACLs, as JSON. Ephemerals are left out.
 
-    `trioquorum import` and the web page read the file. It is not a point-in-time copy while clients write.
-    ZooKeeper does not reveal which znodes are containers or have a TTL: they are then exported as persistent znodes,
-    and without --no-types the exit code is 3.
+    `trioquorum import` and the web page can read the exported file. The znodes are read one by one, so the export is
+    not a point-in-time copy if clients write meanwhile.
+
+    A Java ZooKeeper server does not reveal which znodes are containers or have a TTL, so its znodes are all exported as
+    persistent. The exit code is then 3, unless you accept this with --no-types.
     """
     file = None if str(file) == znodes.STANDARD_INPUT else file
     if file is not None and await trio.to_thread.run_sync(os.path.lexists, file):
@@ -100,11 +102,11 @@ def import_(
 ) -> None:
     """Create the znodes of an exported file, or copy a ZooKeeper data directory.
 
-    Importing an export never deletes a znode, and refuses if one exists in a different state, unless --overwrite
-    replaces it or --partial keeps it.
+    Importing an exported file never deletes a znode. If a znode already exists and differs from the one in the file,
+    the command refuses to import. Pass --overwrite to replace such znodes, or --partial to keep them.
 
-    Importing a data directory verifies every file, and exits with 10 if a server could not start from it. Stop its
-    server first. The original is not modified.
+    Before you import a data directory, stop the server that uses it. The command verifies every file, and exits with 10
+    if a server could not start from the directory. The original directory is not modified.
     """
 
     async def import_znodes(context: znodes.CommandContext) -> None:

@@ -77,11 +77,13 @@ CONNECT_TIMEOUT_MS = 10_000
 class Connection(AbstractAsyncContextManager[Client]):
     """An unopened client: ``async with`` opens it for the duration of a block.
 
-    Where a block does not fit, as in fixtures and notebooks, use ``client = await connection.start()`` and later
-    ``await client.close()``. On asyncio these may run in different tasks; on Trio they must run in the same task.
+    Where ``async with`` is impractical, as in fixtures and notebooks, use ``client = await connection.start()`` and
+    later ``await client.close()``. On asyncio, these two calls may run in different tasks. On Trio, they must run in
+    the same task.
 
-    A child that is forked from a running event loop shares the client's socket and the loop's descriptors. It must end
-    with ``os._exit``, as those of ``multiprocessing`` do: unwinding the loop disconnects or hangs the parent.
+    If you fork while the event loop is running, end the child process with ``os._exit``, as ``multiprocessing`` does.
+    The child shares the client's socket and the event loop's file descriptors with its parent, so a normal exit would
+    disconnect or hang the parent's client.
     """
 
     def __init__(
@@ -146,13 +148,16 @@ def connect(
 ) -> Connection:
     """Open a client like ``connect_tcp``, from ``dials``: one async function per server, which opens a stream to it.
 
-    The servers are tried in round-robin order. The first CONNECTED is reported just before the block starts, so a task
-    that ``on_state`` starts can use the client. A read-only session ends with its connection, and an earlier session is
-    kept for later.
+    The servers are tried in round-robin order. ``on_state`` receives the first CONNECTED just before the ``async with``
+    block starts, so a task that ``on_state`` starts can already use the client.
 
-    ``chroot`` is the znode that the client calls ``/``; it need not exist yet. ``observer`` receives all traffic, to
-    record histories for the checkers of ``trioquorum.testing``. An expired session is not renewed by default;
-    ``renew=None`` selects the default of ``connect_tcp``, which describes the other arguments.
+    With ``read_only=True``, a session on a read-only server ends with its connection. If the client had a normal
+    session before, it tries to resume that session on a writable server.
+
+    All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
+    every request and response, so that a test can record them. Unlike ``connect_tcp``, this function does not replace
+    an expired session by default; pass ``renew=None`` for that behaviour. ``connect_tcp`` describes the other
+    arguments.
 
     Raises:
         ConnectFailed: no session was established within ``connect_timeout_ms``.
@@ -200,13 +205,16 @@ def connect_tcp(
             data, stat = await client.get("/greeting")
             assert (data, stat.version) == (b"hello", 0)
 
-    The client starts with a random server, and keeps its session when it has to move to another. It follows changes of
-    the ensemble's members, provided that the ensemble lists the addresses that the client uses.
+    The client connects to a random server of ``hosts``, and keeps its session when it has to move to another. It also
+    learns of servers that are added or removed later, provided that the ensemble's configuration names the servers by
+    the same addresses as ``hosts``.
 
     When the session expires, its locks and ephemeral znodes are gone, and by default the client starts a new session.
-    ``on_state`` receives EXPIRED and then CONNECTED, and credentials, caches and the watches of ``add_watch`` are
-    restored. A program that has created ephemeral znodes itself must notice their loss, so its calls raise
-    ``SessionExpiredError`` instead.
+    ``on_state`` receives EXPIRED and then CONNECTED. Credentials, caches and the watches of ``add_watch`` carry over to
+    the new session.
+
+    If your program has created ephemeral znodes itself, and not through a recipe, the client starts no new session by
+    default. Its calls raise ``SessionExpiredError`` instead, so that the loss of those znodes cannot go unnoticed.
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
@@ -215,14 +223,14 @@ def connect_tcp(
         session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
         request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
             session timeout.
-        on_state: A plain function that is called with each new ``State``. An exception in it, or in a watcher, is
-            logged.
-        read_only: Accept a server without a quorum until a writable one is found. Such a server returns stale data and
-            refuses writes with the code NOTREADONLY.
+        on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
+            that this function or a watcher raises are logged.
+        read_only: While no writable server is available, connect to one that has lost its quorum and serves only reads.
+            Such a server may return stale data, and refuses writes with the code NOTREADONLY.
         sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
-        renew: True starts a new session after every expiry; create your ephemeral znodes again in ``on_state``. False
-            never starts one.
+        renew: Whether to start a new session when the session expires. With True, the client always does, and you
+            create your ephemeral znodes again in ``on_state``. With False, it never does.
         wait: With False, the block starts at once and the client connects in the background.
         request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
 

@@ -100,8 +100,8 @@ class Watches:
 class WatchEvent(msgspec.Struct, frozen=True):
     """The argument of a watcher: the ``type`` of a change, and the ``path`` of the znode.
 
-    ``type`` is None if the session was lost. Changes may then have been missed, so read the znode again. Watches from
-    ``add_watch`` continue in the next session, but one-time watches are gone.
+    ``type`` is None if the event reports the loss of the session. The client may then have missed changes, so read the
+    znode again. Watches from ``add_watch`` continue in the next session, but one-time watches must be set again.
     """
 
     type: EventType | None

@@ -33,8 +33,9 @@ _MAX_TIMEOUT_TICKS: Final = 20
 class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
     """One member of the ensemble (ZooKeeper's ``QuorumServer``).
 
-    ``client``, ``secure_client`` (TLS) and ``admin`` are ``None`` if the peer has no such port. If ``observer_master``
-    is set, the peer replicates to observers on that address while it is a follower.
+    ``client``, ``secure_client`` (TLS) and ``admin`` are the addresses of the peer's ports, or None if it has no such
+    port. ``observer_master`` is an optional address at which observers can replicate from this peer while it is a
+    follower, which takes load off the leader.
     """
 
     id: int
@@ -73,10 +74,12 @@ class MembershipSource(NamedTuple):
 class ServerConfig(Settings, frozen=True, kw_only=True):
     """All settings of one server. Empty ``peers`` means standalone, and then ``my_id`` is 0.
 
-    ``admin`` is the admin port URL of a standalone server; a peer's is in its ``PeerSpec``. A non-empty ``admin_host``
-    overrides the bind address; remote clients then get only metrics unless a token is configured. ``metrics`` is an
-    optional port that serves only ``/metrics``, for Prometheus. ``dynamic_file`` is a ``zoo.cfg`` and its
-    ``dynamicConfigFile``. ``membership_source`` is ``None`` if no file lists the servers.
+    ``admin`` is the URL of a standalone server's admin port; a peer has that URL in its ``PeerSpec``. ``admin_host``,
+    if set, is the address to which the admin port binds instead. Remote clients of that port then get only metrics,
+    unless a token is configured. ``metrics`` is an optional port that serves only ``/metrics``, for Prometheus.
+
+    ``dynamic_file`` holds the paths of a ``zoo.cfg`` and of its ``dynamicConfigFile``, in which ZooKeeper lists the
+    servers. ``membership_source`` is None if no file lists the servers.
 
     Session timeout bounds of 0 are replaced by their defaults on construction.
     """

@@ -56,8 +56,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The timeout for agreeing on an epoch and synchronizing with the leader."""
 
     sync_limit_ticks: int = 5
-    """The heartbeat timeout between the leader and a learner. If all voters run trioquorum, also the initial timeout
-    for a new leader and its followers to connect.
+    """The heartbeat timeout between the leader and a learner.
+
+    If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect.
     """
 
     min_session_timeout_ms: int = 0
@@ -100,7 +101,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Flushes that take longer are logged as ``slow_flush``; 0 disables the warning."""
 
     log_preallocate_bytes: int = 64 << 20
-    """The preallocation step of log files, which saves each flush a file size update."""
+    """Log files grow in steps of this size, so that most flushes do not have to update the file's size."""
 
     disk_reserve_bytes: int = 128 << 20
     """Writes are rejected when free disk space falls below this; 0 accepts writes until the disk is full."""
@@ -109,7 +110,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Take a snapshot after this many bytes of log; 0 counts transactions only."""
 
     snapshot_size_factor: float = 0.33
-    """A lagging learner is synchronized from the log if the missing part is smaller than the snapshot size times this.
+    """A lagging learner catches up from the log if it lacks less than this fraction of a snapshot's size.
     """
 
     snapshot_compression: Literal["", "gz", "snappy"] = ""
@@ -181,7 +182,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The timeout of one connection attempt to another peer."""
 
     learner_connect_tries: int = 5
-    """The maximum number of retry delays while a learner connects to the leader."""
+    """Limits how long a learner retries connecting to a new leader.
+
+    The time is this number times ``learner_connect_retry_ms``, plus twice ``election_settle_ms``.
+    """
 
     learner_connect_retry_ms: int = 100
     """The maximum delay between a learner's attempts to connect to the leader."""
@@ -193,10 +197,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The maximum random delay before an observer retries after no observer master responded."""
 
     leader_max_wait_for_epoch_ms: int = -1
-    """After this time, an elected leader steps down if a voter is looking for a different leader; -1 disables this."""
+    """A new leader that is still waiting for its quorum after this time steps down if a voter prefers another.
+
+    -1 disables this.
+    """
 
     oracle_path: str = ""
-    """A file whose first character ``1`` lets one of two voters lead alone; empty for none."""
+    """An optional file for ensembles of two voters: while it begins with ``1``, this server may lead alone."""
 
     observer_election_delay_ms: int = 200
     """The maximum random delay before an observer that lost its leader reconnects, to avoid a thundering herd."""

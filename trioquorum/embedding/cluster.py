@@ -78,20 +78,22 @@ def cluster(
         with cluster(me, [me], "cluster-data", secret="a long random string") as client:
             client.create("/greeting", b"hello")
 
-    ``async with`` gives an async client; ``with`` and ``start()`` give a blocking one. Neither waits for other members.
-    While the local peer is slow or restarting, the session continues through another member. ``Cluster`` describes
-    founding, errors and security.
+    ``async with cluster(...)`` gives an async client, while ``with`` and ``start()`` give a blocking one. Opening the
+    cluster does not wait for the other members. While this program's peer is slow or restarting, the client continues
+    its session through another member. The class ``Cluster`` describes the first start, errors and security.
 
     Args:
-        me: This instance's ``host:port``; the default port is 2888. An instance that is not in ``members`` is only a
-            client. Behind NAT, add the setting ``quorum_listen_on_all_ips``.
+        me: This instance's ``host:port``; the default port is 2888. If it is not in ``members``, the instance runs no
+            peer and is only a client. If the address is not a local one, as behind NAT, turn on
+            ``quorum_listen_on_all_ips`` in ``settings``.
         members: The addresses of the instances that should vote, spelled the same way on each. To change them, edit the
             list and restart the instances.
         data_dir: This instance's persistent directory. Its file ``client-port`` has the loopback port for other
             programs.
         secret: The password with which peers and clients authenticate. Give each service its own.
-        session_timeout_ms: The client's session timeout. The tick is a tenth of it, and the peers' heartbeat timeout
-            half of it. Other clients are granted at least 40 % of it.
+        session_timeout_ms: The client's session timeout. The peers' timers derive from it: a tick is a tenth of this
+            value, and their heartbeat timeout is half of it. Other clients get a session timeout of at least 40 % of
+            this value.
         on_state: As for ``trioquorum.client.connect_tcp``.
         settings: Server settings, as for ``trioquorum.serve``.
         found_with_all: Found a new cluster only when all members answer, instead of a majority.
@@ -126,31 +128,41 @@ def cluster(
 class Cluster:
     """This instance's part of an embedded ensemble, as returned by ``cluster``. Closing its client stops the peer.
 
-    **Founding.** An instance without data founds a new cluster only if no listed member has data, has another list or
-    secret, or accepts a connection without answering. If some members are unreachable, a majority founds the cluster
-    after five seconds. An instance that finds several clusters joins only that of a majority of its list.
+    **Founding.** At the first start, no instance has data, and the instances create (found) a new cluster together. If
+    some members are unreachable, a majority does so after five seconds.
 
-    After a loss of all data, the new cluster logs ``cluster_founded`` and takes its first epoch from the wall clock.
-    Fencing tokens therefore still rise, unless the clock went back or the old cluster averaged more than two elections
-    a second.
+    To avoid creating a second cluster by mistake, an instance founds none if a listed member already has data, uses a
+    different member list or secret, or accepts a connection without answering. If the members belong to several
+    clusters, a new instance joins only one that a majority of its ``members`` belong to.
 
-    **Changing the members.** The leader applies a new list once a majority of the voters and of the new members have
-    it, and every newcomer has synchronized. If stopped voters leave no list with a majority, it is enough that all new
-    members have it.
+    If all instances lose their data, they found a new cluster and log ``cluster_founded``. Its fencing tokens are still
+    higher than the old ones, because a new cluster derives its first token from the current time. This fails only if
+    the clock was set back, or if the old cluster averaged more than two leader elections a second.
 
-    **Errors.** The peer waits out an unresolvable host name, a missing majority and a full disk. After an error such as
-    a failed write, it restarts within three seconds. Only a ``ConfigError`` or a violated invariant stops it for good:
-    that closes the client, and the end of the block raises the error.
+    **Changing the members.** Restart the instances one by one with the new ``members``. The change takes effect once a
+    majority of the current voters and a majority of the new members run with the new list, and every added member has
+    copied the data. If so many voters are stopped that neither list has a majority of them, it is enough that all new
+    members have the new list.
 
-    **Processes.** Open the cluster after a fork, because a child inherits the peer's port and lock, and blocks a
-    takeover if its parent is killed. Under Flask's reloader, open it only if
-    ``werkzeug.serving.is_running_from_reloader()``. So that computing threads do not starve the peer, Python's thread
-    switch interval is lowered from 5 to 0.5 ms, unless the program has changed it.
+    **Errors.** The embedded peer keeps retrying while a host name does not resolve, a majority is unreachable or its
+    disk is full. After an error such as a failed disk write, it restarts within three seconds. It stops permanently
+    only on a ``ConfigError`` or an ``InvariantViolation``. The client is then closed, and the end of the ``with`` block
+    raises the error.
 
-    **Security.** Traffic is not encrypted, and ``ip:`` ACLs see every client as loopback. The words ``srvr``, ``mntr``,
-    ``conf``, ``isro`` and ``ruok`` need no secret; the setting ``four_letter_words: []`` disables them, and with them
-    ``trioquorum status``. If ``settings`` make only peers authenticate, the port accepts no clients, so unlisted
-    instances cannot connect.
+    **Processes.** If your program forks, open the cluster after the fork. Otherwise the child inherits the peer's port
+    and the lock on its data directory, so no other process can run the peer if the parent is killed. Under Flask's
+    reloader, open the cluster only if ``werkzeug.serving.is_running_from_reloader()`` is true.
+
+    **Threads.** The peer runs in a thread of your program. So that CPU-heavy threads do not starve it, opening a
+    cluster lowers Python's thread switch interval from 5 to 0.5 ms, unless your program has changed that interval.
+
+    **Security.** Traffic between the instances is not encrypted. All clients appear to come from the loopback address,
+    so ACLs of the scheme ``ip:`` cannot tell them apart. If your ``settings`` make peers authenticate but not clients,
+    the cluster's port accepts no clients, so instances that are not in ``members`` cannot connect.
+
+    Anyone who can reach the cluster's port can run the diagnostic commands ``srvr``, ``mntr``, ``conf``, ``isro`` and
+    ``ruok`` without the secret. The setting ``four_letter_words: []`` disables them, but ``trioquorum status`` then no
+    longer works.
     """
 
     def __init__(self, config: InstanceConfig, on_state: Callable[[State], object] | None) -> None:
@@ -169,10 +181,12 @@ class Cluster:
     def status(self) -> ClusterStatus:
         """Return the members, their roles and reachability, any change in progress, and whether there is a quorum.
 
-        It never blocks or raises, and may be called from any thread or event loop, such as in a health endpoint.
+        This method never blocks or raises, and may be called from any thread or event loop, so it suits a health
+        endpoint.
 
-        A partition that breaks no session and no link to the leader takes up to a minute to show. A ``waiting_for``
-        that lasts six seconds is also logged, as ``cluster_waiting``.
+        The status can be up to a minute late in showing a network partition that affects neither a session nor a link
+        to the leader. If the cluster waits for the same thing for six seconds, the status field ``waiting_for`` is also
+        logged, as the event ``cluster_waiting``.
         """
         host = self._host
         return ClusterStatus(me=self._config.me, waiting_for=NOT_RUNNING) if host is None else host.status()

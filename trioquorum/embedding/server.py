@@ -33,8 +33,9 @@ class Server:
         with Server("zookeeper-data", "127.0.0.1:0") as server:
             print("clients connect to", server.hosts)
 
-    The arguments are those of ``serve``. The server stops at the end of the block. Acknowledged writes are on disk,
-    however the program exits. If the server fails earlier, ``ended`` is called in its thread with the exception.
+    The arguments are those of ``serve``. The server stops at the end of the ``with`` block. Acknowledged writes are
+    already on disk, so they survive even if the program is killed. If the server fails while the block runs, the
+    callback ``ended`` is called with the exception, in the server's thread.
     """
 
     def __init__(

@@ -10,12 +10,15 @@ from trioquorum.embedding.membership import SERVING, Answers, NoReport, Plan, Re
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one instance.
 
-    ``voter`` is true if the instance is in the committed configuration, and ``listed`` if it is in the caller's
-    ``members``.
+    ``voter`` is true if the instance currently has a vote in the cluster. ``listed`` is true if it is in the
+    ``members`` that this program passed to ``cluster``. The two differ while the members are being changed.
 
-    ``role`` is ``leader`` or ``follower`` for a peer that serves, and ``looking`` for one that elects or synchronizes.
-    An instance without a peer is ``waiting`` or a ``client``, and one that sent no report is ``unknown``. ``problem``
-    says why there is no report, or that the instance belongs to another cluster or is low on disk space.
+    ``role`` is ``leader`` or ``follower`` if the instance's peer is serving, and ``looking`` while it elects a leader
+    or copies data. It is ``waiting`` if the instance has not started its peer yet, ``client`` if it runs none, and
+    ``unknown`` if it has not reported its status.
+
+    ``problem`` describes what is wrong with the instance: why its status is unknown, or that it belongs to another
+    cluster or is low on disk space.
     """
 
     address: str
@@ -29,10 +32,13 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as the instance ``me`` sees it.
 
-    ``quorum`` is true while this instance, or for a client some voter, serves under a leader. ``leader`` is the address
-    of the peer that orders writes, which is unrelated to the winner of an ``Election``. ``changing_to`` is a requested
-    list of voters that is not in force yet. ``waiting_for`` names what prevents a quorum, writes or that change, or
-    else the members that answer but cannot take part.
+    ``quorum`` is true while this instance's peer is serving as the leader or a follower. On an instance that is only a
+    client, it is true while any voter is. ``leader`` is the address of the cluster's leader, which is unrelated to the
+    winner of an ``Election``.
+
+    ``changing_to`` is the new list of voters while a change of members is pending. ``waiting_for`` says what currently
+    prevents a quorum, writes or that change. If nothing does, it names the members that are reachable but cannot take
+    part.
     """
 
     me: str

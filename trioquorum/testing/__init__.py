@@ -1,8 +1,8 @@
 """Test support: a real ZooKeeper server inside the test process, and whole ensembles in virtual time.
 
-``ZooKeeper`` is for any program that uses ZooKeeper. ``open_ensemble`` is for programs written with this package: its
-peers use in-memory links and disks and an autojump clock, and every safety invariant is checked. Names are imported
-lazily.
+Use the class ``ZooKeeper`` to test any program, whichever client library it uses. Use ``open_ensemble`` to test Trio
+programs that use trioquorum's own client. Its network and disks are in memory, and its clock skips ahead whenever all
+tasks wait, so timeouts take no real time. It also checks the safety invariants of the protocol.
 """
 
 from importlib import import_module

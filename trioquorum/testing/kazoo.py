@@ -253,8 +253,9 @@ class _Event(Protocol):
 class KazooTestHarness(unittest.TestCase):
     """Call ``setup_zookeeper`` and ``teardown_zookeeper``; in between, ``client`` has a private chroot.
 
-    ``cluster`` is shared by all tests of a process and has ZOOKEEPER_CLUSTER_SIZE servers, three by default. Stopped
-    servers are restarted for the next test.
+    All tests of a process share the ensemble in the attribute ``cluster``. It has three servers, unless the environment
+    variable ``ZOOKEEPER_CLUSTER_SIZE`` gives another number. Servers that a test has stopped are restarted for the next
+    test.
     """
 
     DEFAULT_CLIENT_TIMEOUT: ClassVar = 15

@@ -1,9 +1,7 @@
 """Deterministic Trio runs: virtual time, a seeded task schedule, and nodes that can be frozen.
 
-This is the only module that touches Trio's private scheduler; ``tests/simulator/test_seeded.py`` guards that. It uses
-the hook of Trio's Hypothesis integration: Trio sorts each batch of ready tasks and shuffles it with a private
-``Random``. Ours is seeded and removes the tasks of frozen nodes, which models SIGSTOP: timers keep running and input
-accumulates, but no task runs.
+A seed determines the order in which Trio runs its tasks, so the same seed repeats a run exactly. Freezing a node
+simulates SIGSTOP: none of its tasks run, while its timers keep expiring and its input accumulates.
 """
 
 import math
@@ -38,7 +36,7 @@ SUPPORTED_TRIO: Final = "trio==0.35.*"
 
 
 class Stuck(Exception):
-    """The run does not terminate (a livelock or a timeout): a bug in the code under test or in the simulator."""
+    """A simulated run is in a livelock or has timed out, because of a bug in the tested code or the simulator."""
 
 
 def _clock(own: "Schedule") -> MockClock:
@@ -116,6 +114,9 @@ class Sleeper:
         return trio.lowlevel.Abort.SUCCEEDED
 
 
+# This is the only module that touches Trio's private scheduler, which tests/simulator/test_seeded.py guards. It uses
+# the hook of Trio's Hypothesis integration: Trio sorts each batch of ready tasks and shuffles it with a private
+# ``Random``. Ours is seeded, and removes the tasks of frozen nodes from the batch.
 class Schedule(random.Random):
     """The seeded scheduler: decides which ready task runs next, and counts the ``steps`` of the run."""
 

@@ -61,14 +61,16 @@ class ZooKeeper:
             zookeeper.crash(old)
             assert zookeeper.leader != old
 
-    Instead of the block, you can call ``start`` and ``close``. The methods may be called from any thread or event loop.
-    Servers that were never stopped are stopped when the program exits.
+    Instead of using ``with``, you can call ``start`` and ``close``. All methods may be called from any thread or event
+    loop. Servers that are still running when the program exits are stopped then.
 
-    The timers are shorter than in production: the tick is 100 ms, a peer times out after 8 ticks, and clients may
-    request session timeouts from 0.2 to 40 s. Connections per address are unlimited, and ``init_limit_ticks`` is 100.
+    To keep tests fast, the timers are shorter than in production. A tick is 100 ms, a peer counts as failed after 8
+    ticks without a heartbeat, and clients may request session timeouts from 0.2 to 40 s. A peer has 100 ticks to join
+    the leader (``init_limit_ticks``). The number of connections from one address is unlimited.
 
-    A busy machine causes no change of leader, because the peers share a clock that waits for the slowest one. Only a
-    peer that you pause or cut off times out. Sessions expire by the same clock, so under load they do so later.
+    An overloaded test machine does not cause a leader election. The peers measure their timeouts on a shared clock,
+    which stops while any of them is waiting for the CPU. A peer therefore times out only if your test pauses it or cuts
+    it off. Session timeouts use the same clock, so sessions expire later on an overloaded machine.
 
     Args:
         peers: The number of voters, which are numbered from 1. A single server is standalone.
@@ -266,7 +268,7 @@ class ZooKeeper:
 
     @property
     def leader(self) -> int:
-        """The id of the leader of the quorum; waits for an election to finish. A standalone server is its own leader.
+        """The id of the current leader. Reading it waits for a running election. A standalone server counts as leader.
 
         Raises:
             ServerFailed: no leader is elected in time, or no quorum is possible.

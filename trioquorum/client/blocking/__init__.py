@@ -1,15 +1,15 @@
 """The client and its recipes without ``async``, for scripts, notebooks, Django and Celery.
 
-Any number of threads may share one client. It runs the async client in a background thread, which keeps the session
-alive. Watchers run one after another in a second thread, and ``on_state`` and other listeners in a third, so they may
-block and make calls.
+Any number of threads may share one client. A background thread keeps its session alive. Watch callbacks run one after
+another in a second thread, and ``on_state`` and other listeners run in a third. Callbacks may therefore block, and may
+call the client.
 
-Python cannot cancel a thread, so a ``with`` block continues when its lock is lost. ``handle.lost`` is then true, and
-every client call inside the block raises ``SessionExpiredError``, as does the end of the block. The client never
-deletes the lock's znode before the thread has left the block.
+Python cannot cancel a thread, so the code in a ``with lock as handle:`` block keeps running if the lock is lost.
+``handle.lost`` is then true, and every client call inside the block raises ``SessionExpiredError``, as does the end of
+the block. The client never releases the lock itself before the thread has left the block.
 
-In a forked child, the first call opens a new session, and caches follow the tree again. Locks and candidacies remain
-the parent's: in the child ``lost`` is true and ``is_leader`` is false.
+A client can be used after ``fork``. In the child process, the first call opens a new session, and caches resume their
+updates. Locks and leaderships stay with the parent, so in the child ``handle.lost`` is true and ``is_leader`` is false.
 """
 
 from trioquorum.runtime import green_threads as _green_threads

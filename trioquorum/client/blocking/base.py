@@ -176,7 +176,9 @@ class _BackgroundRecipe(InterruptSafeContext[Any], Generic[L]):
         return other if other._async_recipe._task is None or other._async_recipe._running else self
 
     def changed(self, timeout: float | None = None) -> bool:
-        """Wait up to ``timeout`` seconds for a change; return whether there was one since this last returned True.
+        """Wait up to ``timeout`` seconds for a change, and return whether there was one.
+
+        A change that happened before this call counts too, unless an earlier call has already reported it.
 
         Raises:
             RequestFailed: the recipe has stopped; the error says why.

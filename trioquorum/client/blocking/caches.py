@@ -117,11 +117,11 @@ class TreeCache(_Recipe[recipes.TreeCache], InterruptSafeContext[Tree]):
         return activity
 
     def kept(self, *, wait: bool = True) -> AbstractContextManager[Tree]:
-        """Return a block like ``with cache:``; without ``wait`` it starts before the copy is complete."""
+        """Return a block like ``with cache:``. With ``wait=False``, it starts before the cache is loaded."""
         return ActivityBlock(lambda: Tree(self)._activity(wait=wait))
 
     def start(self, *, wait: bool = True) -> Tree:
-        """Keep the copy up to date until ``close``; return it once it is complete, or at once without ``wait``."""
+        """Load the cache, and keep it up to date until ``close``. With ``wait=False``, load it in the background."""
         tree = self._tree
         if tree is None or not tree._running:
             new = Tree(self)
@@ -180,7 +180,11 @@ class ChildrenCache(TreeCache):
 
 
 class NodeCache(TreeCache):
-    """A local copy of one znode; otherwise like ``TreeCache``."""
+    """A local copy of one znode without its children; otherwise like ``TreeCache``.
+
+    If the znode does not exist at the start, ``on_change`` is first called when the znode is created. It is also called
+    when a child is created or deleted, because that changes the znode's ``Stat``.
+    """
 
     _recipe_class = recipes.NodeCache
 

@@ -98,13 +98,17 @@ class Client:
     def close(self) -> None:
         """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
 
-        Held locks are marked as lost, and queue jobs may finish. So that no other client takes a lock too early, the
-        session stays open until the code that holds it has returned. For a lock from ``acquire``, it stays open until
-        ``release``, but for at most half a session timeout.
+        Closing marks the client's locks as lost, and lets queue consumers finish their current entry. The session stays
+        open until every ``with lock:`` block has ended, so that no other client gets a lock while your code still uses
+        it. A lock taken with ``acquire`` keeps the session open until ``release``, but for at most half a session
+        timeout.
 
-        This call waits for the work of the recipes' ``run`` calls, unless that work is the caller; a second Ctrl-C ends
-        the wait. It does not wait for ``with`` blocks. Leaving ``with Client(...)`` also releases the locks that the
-        same thread took with ``acquire``.
+        ``close`` waits for the functions that you passed to a recipe's ``run``, such as ``Election.run``, unless it is
+        called from such a function. A second Ctrl-C ends that wait. If a ``with lock:`` block is still running,
+        ``close`` returns anyway, and the session is closed in the background when the block ends.
+
+        Leaving ``with Client(...)`` closes the client too, and first releases the locks that the same thread took with
+        ``acquire``.
         """
         for block in own_acquisitions(self._shared._thread):  # This may be a signal handler inside the holder.
             message = "the session stays open until release() is called for %s, for at most half a session timeout"

@@ -59,8 +59,9 @@ class Candidacy(_BackgroundRecipe[recipes.Candidacy]):
     def leader_only(self, function: Callable[P, T]) -> Callable[P, T | None]:
         """Decorate a function, so that a call runs it only on the leader and returns None elsewhere.
 
-        The leadership is not released while the function runs. If it is lost, ``current_lock().lost`` says so, and the
-        call raises ``SessionExpiredError`` at its end.
+        The candidate does not give up its leadership while the decorated function runs. If the leadership is lost
+        anyway, as in a network outage, ``current_lock().lost`` becomes true, and the call raises
+        ``SessionExpiredError`` when the function returns.
         """
         require_sync(function, "a leader_only function of the blocking client")
 

@@ -97,14 +97,18 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
     def acquire(self, blocking: bool, timeout: float | None = None) -> T | Literal[False]: ...
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> T | Literal[False]:
-        """Wait for the lock, and return its handle. Without ``blocking``, return False if the lock is not free.
+        """Wait for the lock, and return its handle. With ``blocking=False``, return False instead of waiting.
 
-        The caller holds the lock until ``release``, and has to check the handle for a loss. Calls on the lock's own
-        client raise ``SessionExpiredError`` only once the lock's znode is gone. A lost lock is given up at the caller's
-        next attempt on this object, or one session timeout after the handle has reported the loss.
+        The caller holds the lock until it calls ``release``. The lock can be lost earlier, for example in a network
+        outage, so check ``handle.lost`` while you work. Do not rely on client calls to report the loss: they raise
+        ``SessionExpiredError`` only once the lock's znode is gone.
 
-        Ctrl-C ends the wait and withdraws the attempt. Cancelling ``to_thread(lock.acquire)`` does not: the thread
-        continues, and may acquire the lock later. Pass ``timeout`` there, or use the async client.
+        If you never release a lost lock, the client does so when you next try to acquire this lock object, or one
+        session timeout after the handle has reported the loss.
+
+        Ctrl-C ends the wait for the lock. Cancelling an async task that awaits ``to_thread(lock.acquire)`` does not,
+        because the thread keeps running and may acquire the lock later. In async code, pass ``timeout`` or use the
+        async client.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
@@ -141,11 +145,11 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
     def release(self, handle: T | Literal[False] | None = None) -> bool:
         """Release the lock that ``acquire`` returned as ``handle``; return False if there is nothing to release.
 
-        Without ``handle``, this releases the newest acquisition of the calling thread, or of the code that submitted
-        the call to a pool.
+        If ``handle`` is omitted, this releases the lock that the calling thread acquired last. When ``release`` is
+        submitted to a thread pool, it acts for the code that submitted it.
 
-        Always pass ``handle`` if threads share this object. Otherwise a caller that has never tried to acquire the lock
-        releases the only holder, even if another job has just failed to acquire it on its behalf.
+        Always pass ``handle`` if threads share this lock object. Without it, a thread that has never called ``acquire``
+        is assumed to release for the current holder, so it can release another thread's lock by mistake.
 
         Raises:
             SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.

@@ -43,9 +43,12 @@ class SharedLock(Generic[W]):
     def is_acquired(self) -> bool:
         """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it.
 
-        Unlike kazoo's, it is False in unrelated threads and tasks, and in later jobs of a thread pool. Such code keeps
-        the handle instead, reads ``handle.lost``, and calls ``release(handle)``. A caller of ``acquire`` that reads
-        False here has no reason to call ``release``, so its lost lock is given up, and no longer makes calls fail.
+        The value depends on who reads it. Unlike in kazoo, it is False in unrelated threads and tasks, and in later
+        jobs of a thread pool. Pass the lock's handle to such code, which can then read ``handle.lost`` and call
+        ``release(handle)``.
+
+        If a lock from ``acquire`` has been lost, reading this property also releases it, so
+        ``if lock.is_acquired: lock.release()`` leaves nothing behind.
         """
         own = self._claims.find_own()
         if own is not None and _is_lost(own):

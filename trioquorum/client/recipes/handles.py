@@ -41,9 +41,10 @@ def _accept_place(init: Callable[P, None]) -> Callable[P, None]:
 class LockHandle:
     """A held lock, semaphore lease, leadership or queue entry: its ``path``, its ``fencing_token``, and its state.
 
-    ``fencing_token`` is higher than that of every earlier holder. Pass it to the protected resource, and let the
-    resource reject lower tokens. Nothing else protects against a holder that was paused and has not noticed its loss
-    yet. Tokens need 63 bits, so do not store them as floating-point numbers.
+    ``fencing_token`` is higher than the token of every earlier holder. Send it with each write to the resource that the
+    lock protects, and let the resource reject a token lower than the highest that it has seen. Nothing else stops a
+    holder that was paused and has not yet noticed that it lost the lock. Tokens need 63 bits, so do not store them as
+    floating-point numbers.
     """
 
     path: str
@@ -76,14 +77,18 @@ class LockHandle:
 
         Any thread may read it. It is accurate immediately after a pause or a suspend of the machine.
 
-        The client confirms its session with a quorum four times per session timeout. Without a confirmation, the lock
-        counts as lost after 70 to 95 % of the timeout, before the servers can expire the session. If a reconnect
-        changes the timeout, the lowest one applies.
+        Four times per session timeout, the client checks that a quorum of servers still knows its session. If these
+        checks go unanswered, the lock counts as lost after 70 to 95 % of the session timeout. The holder thus learns of
+        the loss before the servers can expire the session and give the lock to another client. If a reconnect changes
+        the session timeout, the lowest value applies.
 
-        With ZooKeeper servers, the client confirms by eight no-op writes instead. The lock is then lost after 55 to 70
-        % of the timeout, and also when a disk is full. The timeout must be at least two ticks, or four for a client of
-        an observer that replicates from a follower. A holder that misses a reply with a lowered timeout can outlast its
-        session.
+        With Java ZooKeeper servers, each check is a write that changes nothing, and there are eight per session
+        timeout. The lock counts as lost after 55 to 70 % of the timeout without a successful check. A full disk on the
+        servers therefore loses the lock too.
+
+        With Java ZooKeeper servers, ``lost`` is set in time only if the session timeout is at least two ticks. A client
+        of an observer that replicates from a follower needs four ticks. ``lost`` can also be set too late if a server
+        lowers the session timeout on a reconnect and its reply never arrives.
         """
         return bool(self._loss_reason())
 
@@ -137,10 +142,11 @@ class LockHandle:
         return function()
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call ``function`` like ``run``, but in a worker thread. Even a cancellation keeps the lock until it ends.
+        """Call ``function`` in a worker thread, and keep the lock until it returns, even if the caller is cancelled.
 
-        The async client also keeps the lock for threads from ``asyncio.to_thread``, ``loop.run_in_executor``, and
-        ``to_thread.run_sync`` of AnyIO or Trio. For ``threading.Thread`` and ``executor.submit``, use ``run``.
+        The async client keeps the lock in the same way if its holder starts a thread with ``asyncio.to_thread``,
+        ``loop.run_in_executor``, or ``to_thread.run_sync`` of AnyIO or Trio. With ``threading.Thread`` or
+        ``executor.submit``, call the function through ``handle.run`` to get that protection.
         """
         return await anyio.to_thread.run_sync(partial(self.run, function, *args, **kwargs))
 

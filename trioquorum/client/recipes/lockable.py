@@ -71,11 +71,14 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
     def acquire(self, blocking: bool, timeout: float | None = None) -> Coroutine[Any, Any, V | Literal[False]]: ...
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> Coroutine[Any, Any, V | Literal[False]]:
-        """Wait for the lock, and return its handle. Without ``blocking``, return False if the lock is not free.
+        """Wait for the lock, and return its handle. With ``blocking=False``, return False instead of waiting.
 
-        The caller holds the lock until ``release``. Unlike a block, it is not cancelled when the lock is lost, so it
-        has to check the handle. A lost lock is given up at the caller's next attempt on this object, or one session
-        timeout after the handle has reported the loss.
+        The caller holds the lock until it calls ``release``. The lock can be lost earlier, for example in a network
+        outage. That cancels an ``async with lock:`` block, but not a caller of ``acquire``, so check ``handle.lost``
+        while you work.
+
+        If you never release a lost lock, the client does so when you next try to acquire this lock object, or one
+        session timeout after the handle has reported the loss.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
@@ -104,11 +107,11 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
     async def release(self, handle: V | Literal[False] | None = None) -> bool:
         """Release the lock that ``acquire`` returned as ``handle``; return False if there is nothing to release.
 
-        Without ``handle``, this releases the caller's newest acquisition. An ``async with`` block cannot be released
-        early: this returns False, and the block keeps the lock until its end.
+        If ``handle`` is omitted, this releases the lock that the caller acquired last. A lock taken by ``async with``
+        cannot be released early: ``release`` returns False, and the block keeps the lock until it ends.
 
-        Always pass ``handle`` if tasks share this object. Otherwise a task that has never tried to acquire the lock
-        releases the only holder, even if another task has just failed to acquire it on its behalf.
+        Always pass ``handle`` if tasks share this lock object. Without it, a task that has never called ``acquire`` is
+        assumed to release for the current holder, so it can release another task's lock by mistake.
 
         Raises:
             SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.

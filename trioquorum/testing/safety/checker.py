@@ -29,8 +29,8 @@ DEFAULT_PORTS: Final = (CLIENT_PORT, ELECTION_PORT)
 class Safety:
     """Checks the invariants of one ensemble across restarts. Without ``peers``, only histories and trees are checked.
 
-    A violation raises ``InvariantViolation`` in the offending peer. The first one is also kept in ``broken``, because a
-    peer that is cancelled while it unwinds loses the exception.
+    When a peer violates an invariant, ``InvariantViolation`` is raised in that peer's task. The first violation is also
+    stored in the attribute ``broken``, because the exception can be lost if the peer is cancelled at the same time.
     """
 
     def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
