@@ -320,6 +320,12 @@ def test_check_reports_peers_toml_settings(tmp_path: Path) -> None:
     assert settings["force_sync"] == ("true", "default")
 
 
+def test_check_names_no_data_directory_for_peers_toml(tmp_path: Path) -> None:
+    file = tmp_path / "peers.toml"
+    file.write_text(CHECKED_PEERS)
+    assert check(file).stdout.splitlines()[0].endswith("; the data directory is set by `serve --data-dir`")
+
+
 def test_config_format_is_detected_from_content(zoo_cfg: Path, tmp_path: Path) -> None:
     file = tmp_path / "ensemble.conf"
     file.write_text(CHECKED_PEERS)
