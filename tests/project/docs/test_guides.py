@@ -141,6 +141,27 @@ def test_leader_election(reader, zookeeper, client):
     assert Election(client, "/other").leader() is None
 
 
+@pytest.mark.parametrize(
+    ("page", "program", "command", "path"),
+    [
+        ("ops/docs/tasks/lock.md", "report.py", "python report.py", "/locks/report"),
+        ("ops/docs/tasks/leader-election.md", "leader.py", "python leader.py one", "/leader"),
+    ],
+)
+def test_sigterm_handler_releases_the_lock(reader, client, page, program, command, path):
+    (handler,) = re.findall(r"`(signal\.signal\(.*?)`", read("ops/docs/errors.md"))
+    client.ensure(path)
+    reader.open(page, program)
+    reader.edit(program, f"# {program}\n", f"# {program}\nimport signal\n{handler}\n")
+    reader.edit(program, "sleep(1)", "sleep(100)")
+    holder = reader.launch(command)
+    assert holder.stdout.readline()
+    assert client.get_children(path)
+    holder.terminate()
+    holder.wait(60)
+    assert client.get_children(path) == []
+
+
 def test_celery_beat(reader, client):
     pytest.importorskip("celery")
     (command, shown), *_ = reader.open("ops/docs/tasks/scheduler.md", "beat.py", "nightly.py")
@@ -165,11 +186,12 @@ def test_reload_configuration(reader, zookeeper, client):
     page = "ops/docs/tasks/reload-configuration.md"
     create, start, change = reader.open(page, "settings.py")
     reader.finish(*create)
-    program = reader.launch(*start)
+    program = reader.launch(f"{start[0]} 2>errors.log", start[1])
     reader.finish(*change)
     expect(program, *blocks(page, "text"))
 
     client.set("/settings", b"not JSON")
+    wait_until("the error is logged", lambda: "JSONDecodeError" in (reader.directory / "errors.log").read_text())
     zookeeper.crash()
     zookeeper.start()
     client.retry(client.set, "/settings", b'{"limit": 30}')

@@ -202,6 +202,8 @@ def back_up_and_restore(reader):
         first.copy_to(machine, "/var/backups/monday")
     reader.run("systemctl stop", *reader.servers)
     reader.replay("before-restore", *reader.servers)
+    reader.replay("before-restore")  # A second restore keeps both old copies, side by side.
+    assert len(first.run("ls -d /var/lib/zookeeper-before-restore*/version-2").split()) == 2
     reader.run("systemctl start", *reader.servers)
     reader.wait_until_ready()
     assert read_znode(first, "/hello") == "world"
