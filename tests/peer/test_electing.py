@@ -411,3 +411,16 @@ async def test_election_over_tcp() -> None:
             for sid in net.sids:
                 nursery.start_soon(peer, sid)
     assert results == {1: (PeerState.FOLLOWING, 3), 2: (PeerState.FOLLOWING, 3), 3: (PeerState.LEADING, 3)}
+
+
+async def test_leader_reports_its_current_followers_to_a_looking_voter(autojump_clock: MockClock) -> None:
+    """A voter that reaches none of the followers relies on this list, which changes after the election."""
+    async with ensemble(1, 2, 3, 4, 5, start=(1, 2, 3)) as net:
+        await until(lambda: len(net.results) == 3)
+        assert net.leaders()[3] == 3
+        net.elections[3].set_followers({1, 3, 4})
+        link = await net.network.transport("p5").connect(address(3), frame_bytes_max=10_000)
+        await link.send(encode_hello(Hello(sid=5, address=str(address(5)))))
+        await link.send(encode_notification(note(5)))
+        with trio.fail_after(1):
+            assert decode_notification(await link.receive()).connectivity.elected == (1, 3, 4)

@@ -739,3 +739,13 @@ async def test_wrong_token_is_reported_on_both_ends(dialler: int) -> None:
     (denied,) = events[dialler]
     assert isinstance(denied, LinkDenied)
     assert denied.reason.endswith("refused with status 401")
+
+
+@pytest.mark.parametrize(
+    ("own_scheme", "dialled_scheme"), [("tcp", "tcp"), ("tcp+election", "tcp+election"), ("ws", "tcp")]
+)
+async def test_call_back_uses_the_shared_port_scheme_only_if_this_peer_does(own_scheme, dialled_scheme) -> None:
+    """ZooKeeper's initial message has no scheme, and a shared port would take a plain connection for a client."""
+    own, transports = Address(own_scheme, "p1", 1), Transports(tcp=Unreachable([]))
+    mesh = ElectionMesh(1, {}, own, transports, Limits(), Events(), 5000, random.Random(1))
+    assert mesh._advertised_address(Hello(sid=2, address="tcp://p2:2")) == Address(dialled_scheme, "p2", 2)
