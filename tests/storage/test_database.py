@@ -660,6 +660,7 @@ async def crash_at_every_change(
     for left in range(100):
         disk = Crashing(files)
         db = await load(disk)
+        await db.completeness.create(db.durable_zxid)
         disk.left = left
         try:
             await work(db)
