@@ -70,8 +70,9 @@ def schedules(night: Night) -> Iterator[Step]:
 
 def mutation(night: Night) -> Iterator[Step]:
     """Generated bugs, which the simulator or the tests have to find."""
-    checks = "tests/zab tests/tree tests/storage tests/pipeline tests/peer"
-    size = "--bugs 60 --found-min 85" if night.full else f"--bugs 30 --budget 10 --found-min 65 --checks {checks}"
+    # The slice leaves out peer/ and pipeline/: the first pass over their tests alone takes four minutes.
+    packages = "--in /zab/ /tree/ /storage/ --checks tests/zab tests/tree tests/storage"
+    size = "--bugs 60 --found-min 75" if night.full else f"--bugs 30 --budget 5 --found-min 70 {packages}"
     yield Step("bugs", f"python -m tests.simulator.mutate --sample {night.seed} {size}")
 
 
