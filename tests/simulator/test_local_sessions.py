@@ -7,6 +7,7 @@ from trio.testing import MockClock
 from tests.kit.frame_client import Raw, others, session, slow_disks
 from tests.kit.raw_clients import create, exists, request, set_data
 from tests.simulator.kit import assert_all_equal, events_of
+from tests.tree.kit import create_ttl, multi
 from trioquorum.client import State, WatchEvent
 from trioquorum.config import Settings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFailed
@@ -14,7 +15,7 @@ from trioquorum.events import Established, LocalSessionChanged, SessionCreated, 
 from trioquorum.limits import Limits
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.wire.records import EventType, Op
+from trioquorum.wire.records import CreateFlag, EventType, MultiHeader, Op
 from trioquorum_transports.memory import MemoryNetwork
 
 LOCAL = Settings(local_sessions=True)
@@ -124,6 +125,16 @@ async def test_first_ephemeral_upgrades_session(kind: str, way: str, autojump_cl
         assert (final.ephemerals, final.sessions) == ({}, {})
         assert len(events_of(ensemble, SessionCreated, peer)) == 1
         assert events_of(ensemble, SessionExpired) == []
+
+
+async def test_create_ttl_with_ephemeral_flags_does_not_upgrade_session(autojump_clock: MockClock) -> None:
+    """Such an operation always fails, so its multi cannot create an ephemeral znode."""
+    async with open_ensemble(MemoryNetwork(), settings=UPGRADING) as ensemble:
+        leader = await ensemble.wait_serving()
+        async with session(ensemble, leader) as client:
+            await client.send(request(1, Op.MULTI, multi((Op.CREATE_TTL, create_ttl("/e", CreateFlag.EPHEMERAL, 1)))))
+            assert MultiHeader.decode((await client.reply()).body).err == Code.BADARGUMENTS
+            assert changes(ensemble, leader) == ["began"]
 
 
 async def test_upgrade_through_observer_master(autojump_clock: MockClock) -> None:
