@@ -1,6 +1,7 @@
 """The options and the output of ``python -m bench instructions``."""
 
 import shutil
+import subprocess
 import tempfile
 from collections import Counter
 from pathlib import Path
@@ -47,10 +48,9 @@ def instructions(
         for size in ([peers] if peers else ENSEMBLES)
     }
     builds = [build] if build else list(Build)
-    other = None
+    other = baseline.read(baseline.FILE).counts if check else None
     if against is not None:
-        with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-            other = totals(_count_rows(counting.check_out(against, Path(folder, "checkout")), builds, recordings))
+        other = _count_version(against, builds, recordings)
     profiles = _count_rows(REPOSITORY, builds, recordings)
     counts = totals(profiles)
     typer.echo(summary(counts, other))
@@ -58,11 +58,32 @@ def instructions(
         typer.echo("".join(f"\n{row}\n\n{_top_functions(functions)}\n" for row, functions in profiles.items()))
     if save:
         baseline.write(baseline.FILE, Baseline(baseline.current_toolchain(), counts))
-    if check and (
-        found := baseline.regressions(baseline.read(baseline.FILE), Baseline(baseline.current_toolchain(), counts))
-    ):
+    if check:
+        check_counts(baseline.read(baseline.FILE), Baseline(baseline.current_toolchain(), counts))
+
+
+def check_counts(recorded: Baseline, measured: Baseline) -> None:
+    """Print the verdict of ``--check``, and a warning for each row whose recorded count is far too high.
+
+    Raises:
+        Exit: the check has failed.
+    """
+    if found := baseline.regressions(recorded, measured):
         typer.echo("\n".join(found), err=True)
         raise typer.Exit(1)
+    for row, count in measured.counts.items():
+        if count < recorded.counts[row] * (1 - baseline.RISE_MAX):
+            typer.echo(f"warning: {row} is far below its recorded count, which hides a rise; run --record", err=True)
+    typer.echo(f"Passed: no row is more than {baseline.RISE_MAX:.0%} above its recorded count.")
+
+
+def _count_version(version: str, builds: list[Build], recordings: dict[str, Recording]) -> Counts:
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        try:
+            checkout = counting.check_out(version, Path(folder, "checkout"))
+        except subprocess.CalledProcessError:
+            raise typer.BadParameter(f"{version} is neither a commit nor a checkout") from None
+        return totals(_count_rows(checkout, builds, recordings))
 
 
 def _count_rows(checkout: Path, builds: list[Build], recordings: dict[str, Recording]) -> dict[str, Profile]:
@@ -81,7 +102,10 @@ def summary(counts: Counts, other: Counts | None) -> str:
     """Return a table of ``counts``, with their ratios to ``other`` if that is given."""
     if other is None:
         return table(["row", "instructions"], [[row, f"{count:,}"] for row, count in counts.items()])
-    rows = [[row, f"{count:,}", f"{other[row]:,}", f"{count / other[row]:.3f}"] for row, count in counts.items()]
+    rows = [
+        [row, f"{count:,}", *([f"{other[row]:,}", f"{count / other[row]:.3f}"] if row in other else ["–", "–"])]
+        for row, count in counts.items()
+    ]
     return table(["row", "instructions", "against", "ratio"], rows)
 
 

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+import typer
 from typer.testing import CliRunner
 
 from bench.__main__ import app
 from bench.instructions import baseline, counting
 from bench.instructions.baseline import Baseline, Toolchain
-from bench.instructions.command import ENSEMBLES, summary
+from bench.instructions.command import ENSEMBLES, check_counts, summary
 from bench.instructions.counting import Build
 from bench.instructions.recording import WORKLOADS, record
 from bench.machine import REPOSITORY
@@ -74,6 +75,23 @@ def test_check_reports_rises_new_rows_and_other_toolchains(measured: Baseline, m
 def test_check_accepts_small_rises_and_gains() -> None:
     recorded = Baseline(TOOLCHAIN, {"a": 1000, "b": 1000})
     assert baseline.regressions(recorded, Baseline(TOOLCHAIN, {"a": 1050, "b": 500})) == []
+
+
+def test_check_prints_its_verdict_and_warns_of_stale_records(capsys: pytest.CaptureFixture[str]) -> None:
+    recorded = Baseline(TOOLCHAIN, {"stale": 1000, "current": 1000})
+    check_counts(recorded, Baseline(TOOLCHAIN, {"stale": 949, "current": 950}))
+    printed = capsys.readouterr()
+    assert printed.out.startswith("Passed")
+    assert [line.split()[1] for line in printed.err.splitlines()] == ["stale"]
+    with pytest.raises(typer.Exit):
+        check_counts(recorded, Baseline(TOOLCHAIN, {"current": 1051}))
+
+
+@needs_valgrind
+def test_unknown_commit_is_reported() -> None:
+    ran = CliRunner().invoke(app, ["instructions", "get-1", "--against", "no-such-ref"])
+    assert ran.exit_code == 2
+    assert "no-such-ref is neither" in ran.output
 
 
 def test_every_row_is_recorded() -> None:
