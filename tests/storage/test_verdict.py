@@ -13,7 +13,7 @@ from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.evidence import Evidence, Failure, MarkerFacts, OriginFacts, SnapshotFacts, Trial, Trust
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_source import Source, judge_source
-from trioquorum.storage.verdict import Action, decide
+from trioquorum.storage.verdict import Action, decide, find_failure, has_logs_from_before_restore
 from trioquorum.zab.losses import Loss, LossKind
 
 E1, E2 = 1 << 32, 2 << 32
@@ -121,3 +121,20 @@ def test_error_keeps_its_problem_and_remedy_apart():
     error = pickle.loads(pickle.dumps(raised.value))
     assert str(error) == "/a; b/log.1 is damaged; restore it, or restore a backup"
     assert (diagnose(error).problem, diagnose(error).remedy) == ("/a; b/log.1 is damaged", Remedy.RESTORE_FILES)
+
+
+@pytest.mark.parametrize(("logged", "refused"), [(E1 + 4, False), (E1 + 5, False), (E1 + 6, True)])
+def test_old_logs_undo_a_restore_only_if_they_continue_past_its_snapshot(logged, refused):
+    evidence = member(SnapshotFacts(zxid=E1 + 5, end=E1 + 5), logged, 0, MarkerFacts(exists=True))
+    assert has_logs_from_before_restore(replace(evidence, origin=OriginFacts(rolled_back=True))) == refused
+
+
+@pytest.mark.parametrize(("tracked", "error"), [(True, CorruptSnapshot), (False, StorageError)])
+def test_log_without_a_snapshot_is_damage_unless_zookeeper_3_4_may_have_written_it(tracked, error):
+    assert find_failure(member(None, E1 + 5, 0, MarkerFacts(exists=tracked))).error is error
+
+
+async def test_temporary_complete_file_of_a_crash_is_removed():
+    disk = MemoryDisk({"complete.tmp": b"{"})
+    assert not (await Completeness.load(disk)).exists
+    assert not disk.files

@@ -1,10 +1,10 @@
-"""The zxid below which a replica refuses to discard its history."""
+"""The history that a replica protects, and the leaders that it vouches for."""
 
 import pytest
 
 from tests.zab.kit import zx
 from trioquorum.zab.losses import Loss, LossKind
-from trioquorum.zab.standing import Standing
+from trioquorum.zab.standing import Standing, vouches_for
 
 LOSS = Loss(LossKind.UNSPECIFIED, "the log is lost", usable=False)
 
@@ -22,3 +22,9 @@ LOSS = Loss(LossKind.UNSPECIFIED, "the log is lost", usable=False)
 )
 def test_protected_zxid(state, protected):
     assert Standing(**{"last_zxid": zx("2.7"), "committed": zx("1.3")} | state).protected_zxid == zx(protected)
+
+
+@pytest.mark.parametrize(("leader_zxid", "vouches"), [("1.8", False), ("1.9", True), ("1.10", True)])
+def test_damaged_replica_vouches_for_a_leader_that_has_all_that_its_files_may_hold(leader_zxid, vouches):
+    damaged = Standing(last_zxid=0, current_epoch=1, damaged_up_to=zx("1.9"), loss=LOSS)
+    assert vouches_for(damaged, 1, zx(leader_zxid), in_every_quorum=False) == vouches
