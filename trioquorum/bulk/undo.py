@@ -16,7 +16,8 @@ caller will be unable to verify some finished znodes, because their ACLs hide th
 
 Each write names the version that the plan saw, so a concurrent change fails its transaction. Versions restart when a
 znode is deleted and created again, so each czxid is checked just before the transaction. No request can check a czxid
-atomically, but the response to a setData has it, and an overwrite in that window is reported.
+atomically, but the response to a setData has it, and an overwrite in that window is reported. The response to a
+delete has no czxid, so deleting a znode that was recreated in that window, with the same version, goes unnoticed.
 """
 
 import re
