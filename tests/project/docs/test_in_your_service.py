@@ -150,9 +150,9 @@ def test_embedded_cluster(start, tmp_path):
         return start("-c", probe, folder=tmp_path / "0").wait(WITHIN_S) == 0
 
     wait_until("the manifest's readiness probe succeeds", is_ready, WITHIN_S)
-    for instance in instances[1:]:
-        instance.terminate()
-        assert instance.wait(WITHIN_S) == 0, "SIGTERM leaves the block"
+    for instance, stop in zip(instances[1:], (signal.SIGTERM, signal.SIGINT), strict=True):
+        instance.send_signal(stop)
+        assert instance.wait(WITHIN_S) == 0, f"{stop.name} ends the program cleanly"
     wait_until("the probe fails without a quorum", lambda: not is_ready(), WITHIN_S)
 
 
