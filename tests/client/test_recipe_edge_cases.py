@@ -238,3 +238,93 @@ def test_a_double_barrier_can_be_reused(count, earlier_round):
             assert await client.get_children("/barrier") == []
 
     simulated(scene)
+
+
+@pytest.mark.parametrize("items", [range(4), ["a", b"b"], b"ab"])
+def test_a_blocking_partition_refuses_items_that_are_not_strings(items):
+    with pytest.raises(TypeError, match="items of a Partition must be strings"):
+        blocking.Partition(blocking.Client(), "/parts", items)
+
+
+@pytest.mark.parametrize("api", [blocking, recipes])
+def test_a_partition_warns_about_a_plain_string(api, caplog):
+    api.Partition(blocking.Client(), "/parts", "abc")
+    assert "each character of 'abc'" in caplog.text
+
+
+@pytest.mark.parametrize("api", [blocking, recipes])
+def test_a_multilock_refuses_a_plain_string(api):
+    with pytest.raises(TypeError, match="list of paths"):
+        api.MultiLock(blocking.Client(), "/locks/a")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "owned"),
+    [("abcd", [*"abcd", "aa"], ["a", "aa", "c"]), ("abc", "abcd", [*"abcd"]), (range(3), range(3), [0, 1, 2])],
+)
+def test_a_partition_item_has_at_most_one_owner_even_if_the_lists_differ(first, second, owned):
+    running = []
+
+    async def work(item):
+        assert item not in running
+        running.append(item)
+        try:
+            await trio.sleep_forever()
+        finally:
+            running.remove(item)
+
+    async def scene(ensemble, leader, follower, other):
+        async with ensemble.client(leader) as client, trio.open_nursery() as tasks:
+            for name, items in (("1", first), ("2", second)):
+                tasks.start_soon(recipes.Partition(client, "/parts", items, name=name).run, work)
+            await trio.sleep(2)
+            assert sorted(running) == owned
+            tasks.cancel_scope.cancel()
+
+    simulated(scene)
+
+
+def fail_with_context(_):
+    try:
+        raise KeyError("first")
+    except KeyError:
+        raise ValueError("second")  # noqa: B904 - the implicit context is under test
+
+
+RUNS = {
+    "partition": lambda api, client, path: api.Partition(client, path, ["a"]).run,
+    "election": lambda api, client, path: api.Election(client, path).run,
+    "queue": lambda api, client, path: api.Queue(client, path).run,
+}
+
+
+@realtime
+@pytest.mark.parametrize("recipe", RUNS)
+@pytest.mark.parametrize("backend", ["threads", "trio", "asyncio"])
+def test_an_exception_from_run_keeps_its_own_context(backend, recipe, server, client, path):
+    async def work(given):
+        fail_with_context(given)
+
+    async def main():
+        async with connect_tcp(server.hosts) as own:
+            await RUNS[recipe](recipes, own, path)(work)
+
+    if recipe == "queue":
+        blocking.Queue(client, path).put(b"job")
+    run = RUNS[recipe](blocking, client, path)
+    with pytest.raises(ValueError, match="second") as caught:
+        run(fail_with_context) if backend == "threads" else anyio.run(main, backend=backend)
+    assert isinstance(caught.value.__context__, KeyError)
+    assert caught.value.__context__.__context__ is None
+
+
+@realtime
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_background_failure_is_not_chained_to_the_cancellation_of_its_block(backend, server):
+    async def main():
+        async with connect_tcp(server.hosts) as client, recipes.Members(client, "invalid").joined():
+            pass
+
+    with pytest.raises(RequestFailed, match="must begin with /") as caught:
+        anyio.run(main, backend=backend)
+    assert isinstance(caught.value.__context__, Exception | None)

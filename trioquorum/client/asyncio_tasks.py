@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 import anyio
 
-from trioquorum.client.failures import common_reason
+from trioquorum.client.failures import common_reason, reraise
 from trioquorum.runtime.loops import is_cancelled_by_anyio
 
 NAME: Final = "trioquorum.client"
@@ -146,4 +146,4 @@ def _raise_errors(errors: list[BaseException]) -> None:
     if len(errors) > 1:
         group = BaseExceptionGroup("several tasks failed", errors)
         raise common_reason(group) or group
-    raise errors[0]
+    reraise(errors[0])

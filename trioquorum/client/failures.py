@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
-from typing import Final, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import anyio
 
@@ -111,3 +111,12 @@ async def retry_call(call: Callable[[], Awaitable[T]], *ignored: Code) -> T | No
             failure = error
         backoff = backoff or Backoff()
         await backoff.wait_or_raise(failure)
+
+
+def reraise(error: BaseException) -> NoReturn:
+    """Raise a task's exception with its own ``__context__``, instead of the cancellation that it caused."""
+    context = error.__context__
+    try:
+        raise error
+    finally:
+        error.__context__ = context

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, cast
 import anyio
 from anyio.abc import TaskGroup
 
-from trioquorum.client.failures import common_reason
+from trioquorum.client.failures import common_reason, reraise
 from trioquorum.runtime.loops import on_trio
 
 
@@ -33,8 +33,8 @@ async def task_group() -> AsyncIterator[TaskGroup]:
         alone = group.exceptions[0] if len(group.exceptions) == 1 else common_reason(group)
         if alone is None:
             raise
-    if alone is not None:  # Raised outside the handler to preserve its own context.
-        raise alone
+    if alone is not None:
+        reraise(alone)
 
 
 class Background(NamedTuple):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from functools import partial
+from typing import cast
 
 from trioquorum.client import recipes
 from trioquorum.client.blocking.base import _handle, _Recipe, _wait_for, _wrap_context_manager, _wrap_recipe_method
@@ -11,6 +13,7 @@ from trioquorum.client.blocking.blocks import Block, in_thread
 from trioquorum.client.blocking.client import Client
 from trioquorum.client.core import noop
 from trioquorum.client.recipes.handles import LockHandle
+from trioquorum.client.recipes.members import collect_items
 
 
 def _entry(data: bytes, _: Block) -> bytes:
@@ -28,7 +31,10 @@ class Members(_Recipe[recipes.Members]):
 
 
 class PartitionItem(str, LockHandle):
-    """An item of a ``Partition``: the string itself, which is also the handle of the item's lock."""
+    """An item of a ``Partition``: the string itself, which is also the handle of the item's lock.
+
+    The ``LockHandle`` method ``to_thread`` is only for async code. To use another thread, call ``run`` in that thread.
+    """
 
     __slots__ = ()
 
@@ -44,16 +50,37 @@ def _item(name: str, block: Block) -> PartitionItem:
 
 
 class Partition(_Recipe[recipes.Partition]):
-    """Divides ``items`` among the current members, and rebalances when they change."""
+    """Divides ``items`` among the current members, and rebalances when they change. Each item has one owner at a time.
+
+    ``items`` is a list of strings, such as shard names. A plain string counts as one item per character.
+
+    All members must pass the same ``items``, because each one computes its share from its own sorted list. While the
+    lists differ, some items may have no owner, and no error is reported. An item still never has two owners, because
+    its owner holds a lock on it.
+
+    To add an item while the members restart one by one, give it a name that sorts after all existing items. The shares
+    of the existing items then stay the same, so only the new item may have to wait for an owner.
+
+    Raises:
+        TypeError: an item is not a string.
+    """
 
     def __init__(self, client: Client, path: str, items: Iterable[str], *, name: str = "") -> None:
-        listed = tuple(items)
+        listed = collect_items(items)
+        for item in cast("tuple[object, ...]", listed):
+            if not isinstance(item, str):
+                raise TypeError(f"the items of a Partition must be strings, not {item!r}; convert numbers with str()")
         super().__init__(client, lambda it: recipes.Partition(it, path, listed, name=name))
 
     def run(self, work: Callable[[PartitionItem], object]) -> None:
-        """Join the group, and run ``work`` for every assigned item, each in its own thread, until the client is closed.
+        """Join the group, and call your function ``work(item)`` in a separate thread for each item of this member.
 
-        ``work(item)`` must return soon after ``item.lost`` becomes true: no other member gets the item until then.
+        When an item is reassigned to another member or its lock is lost, ``item.lost`` becomes true. Your function
+        keeps running, because Python cannot cancel a thread, so it must check ``item.lost`` and return. A reassigned
+        item waits for that before its new owner starts.
+
+        ``run`` blocks until the client is closed. If your function raises, the other items are marked as lost, and
+        ``run`` raises the exception once their threads have returned.
         """
         thread = self._shared.running()
         adapted = in_thread(thread, work, _item)
@@ -78,13 +105,25 @@ class Queue(_Recipe[recipes.Queue]):
     put = _wrap_recipe_method(recipes.Queue.put)
     put_all = _wrap_recipe_method(recipes.Queue.put_all)
     size = _wrap_recipe_method(recipes.Queue.size)
-    taken = _wrap_context_manager(recipes.Queue.taken, _entry, is_job=True)
+
+    def taken(self, *, timeout: float | None = None) -> AbstractContextManager[bytes]:
+        """Wait for the first unclaimed entry, and yield its data; ``current_lock()`` gives its fencing token.
+
+        The entry is consumed when the ``with`` block ends normally. If the block raises, the entry is delivered again.
+
+        If the session expires, another consumer may get the entry while your ``with`` block is still running, because
+        Python cannot cancel a thread. Check ``current_lock().lost`` during a long job.
+
+        Raises:
+            TimedOut: ``timeout`` seconds have passed, and there is no unclaimed entry or the servers do not respond.
+        """
+        return _wrap_context_manager(recipes.Queue.taken, _entry, is_job=True)(self, timeout=timeout)
 
     def run(self, work: Callable[[bytes], object]) -> None:
         """Run ``work(data)`` for one entry after another, in a separate thread, until ``stop`` is called.
 
-        If the client is closed instead, the current job finishes and is consumed, and this raises
-        ``SessionExpiredError``.
+        If the client is closed while ``run`` is processing an entry, your function ``work`` finishes, the entry is
+        consumed, and ``run`` raises ``SessionExpiredError``.
         """
         thread = self._shared.running()
         adapted = in_thread(thread, work, _entry, is_job=True)

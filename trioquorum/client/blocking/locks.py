@@ -20,6 +20,7 @@ from trioquorum.client.ownership import Claim, Phase
 from trioquorum.client.recipes.claims import Claims, SharedLock
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
+from trioquorum.client.recipes.locks import collect_paths
 from trioquorum.client.recipes.waiters import Names
 from trioquorum.client.record import current_party, record_attempt
 from trioquorum.errors import TimedOut
@@ -100,11 +101,12 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
         """Wait for the lock, and return its handle. With ``blocking=False``, return False instead of waiting.
 
         The caller holds the lock until it calls ``release``. The lock can be lost earlier, for example in a network
-        outage, so check ``handle.lost`` while you work. Do not rely on client calls to report the loss: they raise
-        ``SessionExpiredError`` only once the lock's znode is gone.
+        outage, so check ``handle.lost`` while you work. Client calls are no substitute for that check: they may keep
+        succeeding after a loss, until the lock's znode has been deleted.
 
-        If you never release a lost lock, the client does so when you next try to acquire this lock object, or one
-        session timeout after the handle has reported the loss.
+        Call ``release`` even if the lock is lost, because its znode may still exist and block other clients. If you do
+        not, the client releases it when you next try to acquire this lock object, or one session timeout after
+        ``handle.lost`` has told you of the loss.
 
         Ctrl-C ends the wait for the lock. Cancelling an async task that awaits ``to_thread(lock.acquire)`` does not,
         because the thread keeps running and may acquire the lock later. In async code, pass ``timeout`` or use the
@@ -145,11 +147,11 @@ class _Lockable(_Recipe[R], InterruptSafeContext[T], SharedLock[_Attempt[T]]):
     def release(self, handle: T | Literal[False] | None = None) -> bool:
         """Release the lock that ``acquire`` returned as ``handle``; return False if there is nothing to release.
 
-        If ``handle`` is omitted, this releases the lock that the calling thread acquired last. When ``release`` is
-        submitted to a thread pool, it acts for the code that submitted it.
+        If ``handle`` is omitted, this releases the lock that the calling thread acquired last. With
+        ``pool.submit(lock.release)``, it releases the lock of the thread that called ``submit``.
 
-        Always pass ``handle`` if threads share this lock object. Without it, a thread that has never called ``acquire``
-        is assumed to release for the current holder, so it can release another thread's lock by mistake.
+        If several threads share this lock object, always pass the ``handle`` that ``acquire`` returned. Without it, a
+        ``release`` in a thread that never called ``acquire`` releases the lock of whichever thread holds it.
 
         Raises:
             SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.
@@ -180,6 +182,9 @@ class Lock(_Lockable[recipes.Lock, LockHandle]):
             for page in range(3):
                 handle.check()  # raises SessionExpiredError if the lock is lost
                 print("sending page", page)
+
+    If the lock is lost, the ``with`` block keeps running, because Python cannot cancel a thread. Another client may
+    then hold the lock, so call ``handle.check()`` or read ``handle.lost`` while you work.
     """
 
     def __init__(
@@ -208,7 +213,8 @@ class MultiLock(_Lockable[recipes.MultiLock, dict[str, LockHandle]]):
         timeout: float | None = None,
         names: Names = "kazoo",
     ) -> None:
-        create = partial(recipes.MultiLock, paths=tuple(paths), identifier=identifier, timeout=timeout, names=names)
+        listed = collect_paths(paths)
+        create = partial(recipes.MultiLock, paths=listed, identifier=identifier, timeout=timeout, names=names)
         super().__init__(client, create, _handles)
 
 
@@ -235,7 +241,10 @@ class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
 
 
 class Semaphore(_Lockable[recipes.Semaphore, LockHandle]):
-    """A semaphore for threads, with at most ``leases`` holders; see ``trioquorum.client.recipes.Semaphore``."""
+    """A semaphore for threads, with at most ``leases`` holders; see ``trioquorum.client.recipes.Semaphore``.
+
+    As with the blocking ``Lock``, a ``with`` block keeps running if its lease is lost, so check ``handle.lost``.
+    """
 
     def __init__(
         self,
