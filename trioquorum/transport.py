@@ -15,8 +15,9 @@ A custom transport can be as short as this one, for peers that are connected thr
         def _here(self, address):
             return Address("tcp", LOOPBACK, address.port)
 
-Register your transport class in the entry-point group ``trioquorum.transports``, under the name of its address scheme:
-``tunnel = "package.module:Tunnels"``. The tests in ``tests/transports`` define how a transport must behave.
+To make a transport available, list its class in your package's entry-point group ``trioquorum.transports``. The entry's
+name is the scheme of its addresses, so ``tunnel = "package.module:Tunnels"`` handles ``tunnel://host:port``. The tests
+in ``tests/transports`` define how a transport must behave.
 """
 
 from collections.abc import Callable, Iterable
@@ -142,8 +143,9 @@ class NowaitLink(Link, Protocol):
     def send_nowait(self, frame: bytes) -> int | None:
         """Send one frame if possible without blocking; return the number of bytes left for ``send_rest``.
 
-        A result of ``None`` means that nothing was sent. The caller then uses ``send``, which sends the frame or raises
-        an error. This method is never called while ``send`` or ``send_rest`` is in progress.
+        If ``send_nowait`` returns ``None``, it has sent nothing, and the caller sends the frame (one message) with the
+        async method ``send`` instead. An implementation may assume that ``send_nowait`` is never called while another
+        send on the same link is in progress.
         """
 
     async def send_rest(self) -> None:

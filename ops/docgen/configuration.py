@@ -43,8 +43,9 @@ def _parts() -> Iterator[str]:
         yield f"## `[{table}]`\n\n{about}\n\n{_table(table, kind)}"
     ignored = ", ".join(f"`{key}`" for key in sorted(WITHOUT_EFFECT))
     yield (
-        "## Ignored `zoo.cfg` keys\n\nThese keys have no effect, unless a table above lists them. A server and "
-        f"`trioquorum check` report each one that they\nfind, with the reason: {ignored}."
+        "## Ignored `zoo.cfg` keys\n\ntrioquorum accepts but ignores the following ZooKeeper keys. A `*` stands for "
+        "all keys with that prefix, except those\nthat this page describes. A starting server and `trioquorum check` "
+        f"report each ignored key in your file, with the\nreason. The keys are: {ignored}."
     )
     refused = ", ".join(f"`{key}`" for key in sorted(PROTECTIONS))
     yield (
@@ -69,7 +70,10 @@ def _table(table: str, kind: type[msgspec.Struct]) -> str:
     text = _rows("key", "default", "in `zoo.cfg`", "meaning", rows=rows)
     if others := [field.name for field in msgspec.structs.fields(kind) if field not in fields]:
         names = ", ".join(f"`{name}` (`{ZOOKEEPER_KEYS[prefix + name]}`)" for name in others)
-        text += f"\n\nThese keys have the same meaning and default as in `[tls]`: {names}."
+        text += (
+            "\n\nThe following keys work as in the section `[tls]`, but for connections between peers. The `zoo.cfg` "
+        )
+        text += f"name of each\nis in parentheses: {names}."
     return text
 
 

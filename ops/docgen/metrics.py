@@ -35,11 +35,14 @@ HEADINGS: Final = {"gauge": "Gauges", "counter": "Counters", "summary": "Summari
 OTHER_TOOLS: Final = """\
 ## Other tools
 
-Zabbix's template "Zookeeper by HTTP" and telegraf's input `zookeeper` work unchanged. In the alert rules of ZooKeeper's
-guide, replace `jvm_memory_bytes_used` and `jvm_memory_bytes_max` with `process_resident_memory_bytes`. Public Grafana
-dashboards have no data for these metrics:
+Two monitoring tools for ZooKeeper work unchanged: Zabbix's template "Zookeeper by HTTP" and telegraf's input
+`zookeeper`. If you use the Prometheus alert rules from ZooKeeper's monitoring guide, replace `jvm_memory_bytes_used`
+and `jvm_memory_bytes_max` with `process_resident_memory_bytes`, because trioquorum has no JVM.
 
-- Java's threads, queues and caches: `jvm_*`, `prep_*`, `om_*`, `*_session_queue*`, `session_queues_*`, `reads_*`,
+Grafana dashboards for ZooKeeper show empty panels for the following metrics:
+
+- Metrics of Java's threads, queues and caches, which trioquorum does not export:
+  `jvm_*`, `prep_*`, `om_*`, `*_session_queue*`, `session_queues_*`, `reads_*`,
   `requests_*`, `concurrent_*`, `time_waiting_*`, `learner_handler_*`, `outstanding_changes_*`,
   `close_session_prep_time`, `sync_processor_queue_size`, `sync_process_time`, `local_write_committed_time_ms`,
   `server_write_committed_time_ms`, `*_commit_proc_*`, `read_commitproc_time_ms`, `*_final_proc_*`, `write_batch_*`,

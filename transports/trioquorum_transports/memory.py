@@ -72,9 +72,9 @@ class MemoryNetwork:
     def bandwidth(self, a: str, b: str, bytes_per_s: float | None) -> None:
         """Limit the total bandwidth between ``a`` and ``b`` in each direction; ``None`` removes the limit.
 
-        All links between the two nodes share the bandwidth, so their frames are transmitted one after another. A new
-        limit does not change the arrival time of frames that were already sent. Removing the limit ends their wait for
-        bandwidth.
+        All links between the two nodes share the bandwidth, so their frames (messages) queue up and are transmitted one
+        after another. Changing the limit affects only frames that are sent later. Removing the limit also releases the
+        frames that are still queued.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.bytes_per_s = math.inf if bytes_per_s is None else bytes_per_s
@@ -95,9 +95,12 @@ class MemoryNetwork:
     ) -> None:
         """Break links between ``a`` and ``b`` in the middle of a frame, with probability ``rate`` per frame.
 
-        The frame at which a link breaks is lost, and earlier frames arrive. Links to the ports in ``stream_ports``
-        carry a byte stream, so a random prefix of that frame arrives too. To choose the exact byte on those links, pass
-        ``seam``: a function that receives each frame, and returns the offset at which to break, or 0.
+        When a link breaks, the frame (message) that it was sending is lost, and earlier frames arrive. To simulate a
+        byte stream such as TCP, list the link's port in ``stream_ports``: a random prefix of the lost frame then
+        arrives too.
+
+        The argument ``seam`` chooses the exact byte at which a link to one of the ``stream_ports`` breaks. It is a
+        function that receives each frame (message), and returns the offset at which to cut it, or 0 to leave it whole.
         """
         for path in (self._path(a, b), self._path(b, a)):
             path.break_rate, path.breaks, path.stream_ports = rate, random, frozenset(stream_ports)

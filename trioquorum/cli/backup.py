@@ -71,9 +71,10 @@ def backup(
 ) -> None:
     """Back up a running ensemble into a directory, consistent as of one transaction.
 
-    The command connects to the leader as a temporary observer, and receives a copy of the data. A standalone server has
-    no observers, so the command reads its data directory instead, whether or not the server is running. If the peers
-    use the --link-... options of `serve`, pass the same options here.
+    To back up an ensemble, the command connects to the leader as a temporary observer, and receives a copy of the data.
+    It must connect as a peer would, so pass it any --link-... options with which the peers were started.
+
+    To back up a standalone server, the command reads its data directory, whether or not the server is running.
     """
     from trioquorum.admin.settings import read_token
     from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
@@ -155,8 +156,9 @@ def restore(
 
     Stop all servers, restore the directories of all peers, then start them.
 
-    The backup includes the sessions. A client can resume its session unless it has seen a write that was made after the
-    backup. Sessions that are not resumed expire, which deletes their ephemeral znodes.
+    The backup includes the sessions that were open when it was made. A client can resume such a session unless it has
+    seen a later write, because servers refuse a client that has seen newer data than theirs. Sessions that are not
+    resumed expire, which deletes their ephemeral znodes.
     """
     from trioquorum.tools.backup.restoring import restore as fill
 

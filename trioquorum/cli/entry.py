@@ -12,8 +12,8 @@ import sys
 def main() -> None:
     """Run the ``trioquorum`` command.
 
-    During startup, SIGINT and SIGTERM end the process immediately, because there is nothing to shut down yet. A server
-    later installs its own signal handlers.
+    While the command is still starting, SIGINT and SIGTERM end the process immediately, because there is nothing to
+    shut down yet. Once a command has started a server, these signals shut the server down cleanly.
     """
     serving = sys.argv[1:2] == ["serve"]
 

@@ -140,8 +140,9 @@ def run(
 ) -> None:
     """Run a command against a fresh in-memory ZooKeeper, named in ZOOKEEPER_HOSTS, and return its exit code.
 
-    The environment variables ZOOKEEPER_HOST, ZOOKEEPER_PORT and ZOOKEEPER_URL are set too. Your command replaces the
-    trioquorum process, so it receives signals directly. On Windows, it runs as a child process instead.
+    Your command also finds the server's address in the environment variables ZOOKEEPER_HOST, ZOOKEEPER_PORT and
+    ZOOKEEPER_URL. It replaces the trioquorum process, so it receives signals directly. On Windows, it runs as a child
+    process instead.
     """
     try:
         if not 0 <= port <= PORT_MAX:

@@ -218,8 +218,8 @@ async def sync(context: CommandContext) -> None:
 def _prompt(**given: Any) -> None:
     """Start an interactive prompt whose commands share one session.
 
-    Ephemeral znodes last until you exit. The prompt also has the commands login, whoami and sync. If its input is a
-    pipe, it exits with the code of the first command that failed.
+    The prompt keeps one session open, so ephemeral znodes that you create last until you exit. It has the extra
+    commands login, whoami and sync. If you pipe commands into it, it exits with the code of the first one that failed.
     """
     options = ConnectionOptions(**given)
     with reporting_request_errors(options):

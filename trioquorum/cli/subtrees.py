@@ -38,8 +38,9 @@ async def export(
     `trioquorum import` and the web page can read the exported file. The znodes are read one by one, so the export is
     not a point-in-time copy if clients write meanwhile.
 
-    A Java ZooKeeper server does not reveal which znodes are containers or have a TTL, so its znodes are all exported as
-    persistent. The exit code is then 3, unless you accept this with --no-types.
+    Servers automatically delete some znodes: containers once they are empty, and TTL znodes after a time. Java
+    ZooKeeper does not reveal these types, so its znodes are exported as ordinary ones, and would be permanent after an
+    import. The command warns of this with exit code 3, unless you pass --no-types.
     """
     file = None if str(file) == znodes.STANDARD_INPUT else file
     if file is not None and await trio.to_thread.run_sync(os.path.lexists, file):

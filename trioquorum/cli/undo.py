@@ -49,8 +49,8 @@ def undo(
 ) -> None:
     """Restore a znode and its descendants to a past state. Without --go, only show what would change.
 
-    The command does not change ephemeral znodes or quotas, and never overwrites a change that another client makes
-    while it runs. A deleted znode that it creates again starts at version 0.
+    Undo does not restore ephemeral znodes or quotas (the size limits of subtrees). It never overwrites a change that
+    another client makes while it runs. A deleted znode that it restores starts again at version 0.
 
     The command checks permissions and quotas before its first write, and can be repeated after an interruption.
     """

@@ -685,7 +685,7 @@ def digest(
     user: Annotated[str, typer.Argument(help="The user name.")],
     algorithm: Annotated[str, typer.Option(help="The servers' digest_algorithm, as Python names it.")] = "sha1",
 ) -> None:
-    """Print the id of a digest user, for an ACL or for super_digest. The password is read from standard input."""
+    """Hash a password from standard input, and print the user:hash that an ACL or the setting super_digest needs."""
     from trioquorum.tree.acl import digest_id
 
     with reporting_errors():

@@ -148,16 +148,19 @@ def connect(
 ) -> Connection:
     """Open a client like ``connect_tcp``, from ``dials``: one async function per server, which opens a stream to it.
 
-    The servers are tried in round-robin order. ``on_state`` receives the first CONNECTED just before the ``async with``
-    block starts, so a task that ``on_state`` starts can already use the client.
+    The servers are tried in round-robin order. The callback ``on_state`` receives each new ``State`` of the client. Its
+    first call, with CONNECTED, is delayed until the ``async with`` block is about to start, so a task that the callback
+    starts can already use the client.
 
-    With ``read_only=True``, a session on a read-only server ends with its connection. If the client had a normal
-    session before, it tries to resume that session on a writable server.
+    A server that has lost its quorum normally serves no clients, but the server setting ``read_only_enabled`` lets it
+    keep answering reads. ``read_only=True`` allows the client to use such a server. A session that this server grants
+    is temporary and ends with the connection, after which the client tries to resume its previous session, if it had
+    one, on a server with a quorum.
 
     All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
-    every request and response, so that a test can record them. Unlike ``connect_tcp``, this function does not replace
-    an expired session by default; pass ``renew=None`` for that behaviour. ``connect_tcp`` describes the other
-    arguments.
+    every request and response, so that a test can record them. By default, the client does not start a new session when
+    its session expires; pass ``renew=None`` to get the default of ``connect_tcp``, which does. ``connect_tcp``
+    describes the other arguments.
 
     Raises:
         ConnectFailed: no session was established within ``connect_timeout_ms``.
@@ -206,15 +209,13 @@ def connect_tcp(
             assert (data, stat.version) == (b"hello", 0)
 
     The client connects to a random server of ``hosts``, and keeps its session when it has to move to another. It also
-    learns of servers that are added or removed later, provided that the ensemble's configuration names the servers by
-    the same addresses as ``hosts``.
+    learns of servers that join or leave later, if the ensemble's configuration uses the same addresses as ``hosts``.
 
-    When the session expires, its locks and ephemeral znodes are gone, and by default the client starts a new session.
-    ``on_state`` receives EXPIRED and then CONNECTED. Credentials, caches and the watches of ``add_watch`` carry over to
-    the new session.
+    When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session, and
+    ``on_state`` receives EXPIRED and then CONNECTED. Credentials, caches and persistent watches carry over.
 
-    If your program has created ephemeral znodes itself, and not through a recipe, the client starts no new session by
-    default. Its calls raise ``SessionExpiredError`` instead, so that the loss of those znodes cannot go unnoticed.
+    After a session expires, the client starts no new one if your program has created ephemeral znodes without a recipe.
+    Calls raise ``SessionExpiredError`` instead, so that you notice the loss of those znodes. ``renew`` overrides this.
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
@@ -225,12 +226,12 @@ def connect_tcp(
             session timeout.
         on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
             that this function or a watcher raises are logged.
-        read_only: While no writable server is available, connect to one that has lost its quorum and serves only reads.
-            Such a server may return stale data, and refuses writes with the code NOTREADONLY.
+        read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads
+            without a quorum. Such a server may return stale data, and refuses writes with the code NOTREADONLY.
         sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
-        renew: Whether to start a new session when the session expires. With True, the client always does, and you
-            create your ephemeral znodes again in ``on_state``. With False, it never does.
+        renew: True always starts a new session when the session expires, and False never does. By default, the client
+            starts one unless it would hide the loss of ephemeral znodes that you created without a recipe.
         wait: With False, the block starts at once and the client connects in the background.
         request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
 

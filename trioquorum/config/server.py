@@ -74,12 +74,16 @@ class MembershipSource(NamedTuple):
 class ServerConfig(Settings, frozen=True, kw_only=True):
     """All settings of one server. Empty ``peers`` means standalone, and then ``my_id`` is 0.
 
-    ``admin`` is the URL of a standalone server's admin port; a peer has that URL in its ``PeerSpec``. ``admin_host``,
-    if set, is the address to which the admin port binds instead. Remote clients of that port then get only metrics,
-    unless a token is configured. ``metrics`` is an optional port that serves only ``/metrics``, for Prometheus.
+    ``admin`` is the URL of a standalone server's HTTP admin port; a peer of an ensemble has that URL in its
+    ``PeerSpec``. ``metrics`` is the address of an optional second port that serves only ``/metrics``, for Prometheus.
 
-    ``dynamic_file`` holds the paths of a ``zoo.cfg`` and of its ``dynamicConfigFile``, in which ZooKeeper lists the
-    servers. ``membership_source`` is None if no file lists the servers.
+    ``admin_host``, if set, makes the admin port listen on that address instead of the host in its URL. Other machines
+    may then be able to reach the port, so they can read only its metrics, unless you configure an admin token with
+    which they authenticate.
+
+    ZooKeeper can keep its list of servers in a separate file, which ``zoo.cfg`` names as ``dynamicConfigFile``. In that
+    case, ``dynamic_file`` is the pair of the two files' paths. ``membership_source`` identifies the file from which the
+    list of servers was read, and is None if the list came from no file.
 
     Session timeout bounds of 0 are replaced by their defaults on construction.
     """

@@ -78,22 +78,23 @@ def cluster(
         with cluster(me, [me], "cluster-data", secret="a long random string") as client:
             client.create("/greeting", b"hello")
 
-    ``async with cluster(...)`` gives an async client, while ``with`` and ``start()`` give a blocking one. Opening the
-    cluster does not wait for the other members. While this program's peer is slow or restarting, the client continues
-    its session through another member. The class ``Cluster`` describes the first start, errors and security.
+    ``async with cluster(...)`` gives an async client, while ``with`` and ``start()`` give a blocking one. None of them
+    waits for the other instances to start. The client normally uses the peer in its own process, and continues its
+    session through another instance while that peer is slow or restarting. The class ``Cluster`` describes the first
+    start, errors and security.
 
     Args:
         me: This instance's ``host:port``; the default port is 2888. If it is not in ``members``, the instance runs no
-            peer and is only a client. If the address is not a local one, as behind NAT, turn on
+            peer and is only a client. If this machine cannot listen on the address, as behind NAT, turn on
             ``quorum_listen_on_all_ips`` in ``settings``.
-        members: The addresses of the instances that should vote, spelled the same way on each. To change them, edit the
-            list and restart the instances.
+        members: The addresses of the instances that should vote. Pass the same list, with the same spelling, on every
+            instance. To add or remove a member, change the list and restart the instances one by one.
         data_dir: This instance's persistent directory. Its file ``client-port`` has the loopback port for other
             programs.
         secret: The password with which peers and clients authenticate. Give each service its own.
-        session_timeout_ms: The client's session timeout. The peers' timers derive from it: a tick is a tenth of this
-            value, and their heartbeat timeout is half of it. Other clients get a session timeout of at least 40 % of
-            this value.
+        session_timeout_ms: The session timeout of the returned client. It also sets the peers' timers: a tick is a
+            tenth of this value, and a peer counts as failed after half of it without a heartbeat. Any other client that
+            connects is granted a session timeout of at least 40 % of this value.
         on_state: As for ``trioquorum.client.connect_tcp``.
         settings: Server settings, as for ``trioquorum.serve``.
         found_with_all: Found a new cluster only when all members answer, instead of a majority.
@@ -131,38 +132,46 @@ class Cluster:
     **Founding.** At the first start, no instance has data, and the instances create (found) a new cluster together. If
     some members are unreachable, a majority does so after five seconds.
 
-    To avoid creating a second cluster by mistake, an instance founds none if a listed member already has data, uses a
-    different member list or secret, or accepts a connection without answering. If the members belong to several
-    clusters, a new instance joins only one that a majority of its ``members`` belong to.
+    An instance without data must not create a new cluster if one may already exist. It therefore waits if any instance
+    in ``members`` already has data, uses a different member list or secret, or accepts a connection without answering.
+    If those instances belong to different clusters, it joins only a cluster that contains a majority of them.
 
-    If all instances lose their data, they found a new cluster and log ``cluster_founded``. Its fencing tokens are still
-    higher than the old ones, because a new cluster derives its first token from the current time. This fails only if
-    the clock was set back, or if the old cluster averaged more than two leader elections a second.
+    If all instances lose their data, they create a new cluster and log ``cluster_founded``. Its fencing tokens are
+    still higher than the old ones, because a new cluster derives its first token from the current time. Tokens also
+    jump with each election of the cluster's leader, so this guarantee fails if the old cluster averaged more than two
+    elections a second, or if the clock was set back.
 
     **Changing the members.** Restart the instances one by one with the new ``members``. The change takes effect once a
     majority of the current voters and a majority of the new members run with the new list, and every added member has
-    copied the data. If so many voters are stopped that neither list has a majority of them, it is enough that all new
-    members have the new list.
+    copied the data.
+
+    A change of ``members`` normally needs a majority of the current voters to run with the new list. If so many voters
+    are stopped that neither the old nor the new list can get that majority, the change takes effect once every instance
+    in the new list runs with it.
 
     **Errors.** The embedded peer keeps retrying while a host name does not resolve, a majority is unreachable or its
     disk is full. After an error such as a failed disk write, it restarts within three seconds. It stops permanently
-    only on a ``ConfigError`` or an ``InvariantViolation``. The client is then closed, and the end of the ``with`` block
-    raises the error.
+    only if its configuration is invalid (``ConfigError``) or it detects a bug in itself (``InvariantViolation``). The
+    client is then closed, and the end of the ``with`` block raises the error.
 
     **Processes.** If your program forks, open the cluster after the fork. Otherwise the child inherits the peer's port
-    and the lock on its data directory, so no other process can run the peer if the parent is killed. Under Flask's
-    reloader, open the cluster only if ``werkzeug.serving.is_running_from_reloader()`` is true.
+    and the lock on its data directory, and blocks a restart of the peer if the parent is killed. Flask's reloader runs
+    your program in two processes, so there open the cluster only if ``werkzeug.serving.is_running_from_reloader()`` is
+    true.
 
     **Threads.** The peer runs in a thread of your program. So that CPU-heavy threads do not starve it, opening a
     cluster lowers Python's thread switch interval from 5 to 0.5 ms, unless your program has changed that interval.
 
-    **Security.** Traffic between the instances is not encrypted. All clients appear to come from the loopback address,
-    so ACLs of the scheme ``ip:`` cannot tell them apart. If your ``settings`` make peers authenticate but not clients,
-    the cluster's port accepts no clients, so instances that are not in ``members`` cannot connect.
+    **Security.** Traffic between the instances is not encrypted. Each instance forwards client connections to its peer
+    over the loopback address, so ACLs that name IP addresses cannot tell clients apart.
 
-    Anyone who can reach the cluster's port can run the diagnostic commands ``srvr``, ``mntr``, ``conf``, ``isro`` and
-    ``ruok`` without the secret. The setting ``four_letter_words: []`` disables them, but ``trioquorum status`` then no
-    longer works.
+    If you change ``settings`` so that peers must authenticate but clients need not, an instance accepts no clients at
+    its address ``me``, because anyone could then connect. Instances that are not in ``members`` are only clients, so
+    they can no longer use the cluster.
+
+    Anyone who can reach an instance's port can run ZooKeeper's diagnostic commands ``srvr``, ``mntr``, ``conf``,
+    ``isro`` and ``ruok`` without knowing the cluster's ``secret``. The setting ``four_letter_words: []`` disables them,
+    but ``trioquorum status`` needs them and then no longer works.
     """
 
     def __init__(self, config: InstanceConfig, on_state: Callable[[State], object] | None) -> None:
@@ -184,9 +193,11 @@ class Cluster:
         This method never blocks or raises, and may be called from any thread or event loop, so it suits a health
         endpoint.
 
-        The status can be up to a minute late in showing a network partition that affects neither a session nor a link
-        to the leader. If the cluster waits for the same thing for six seconds, the status field ``waiting_for`` is also
-        logged, as the event ``cluster_waiting``.
+        The status quickly shows a network failure that interrupts a client's session or a peer's connection to the
+        leader. Any other failure, such as one between two followers, can take up to a minute to appear.
+
+        The field ``waiting_for`` of the result says why the cluster cannot make progress, for example that it has no
+        quorum. If the same reason lasts for six seconds, it is also logged as the event ``cluster_waiting``.
         """
         host = self._host
         return ClusterStatus(me=self._config.me, waiting_for=NOT_RUNNING) if host is None else host.status()

@@ -33,9 +33,9 @@ class Server:
         with Server("zookeeper-data", "127.0.0.1:0") as server:
             print("clients connect to", server.hosts)
 
-    The arguments are those of ``serve``. The server stops at the end of the ``with`` block. Acknowledged writes are
-    already on disk, so they survive even if the program is killed. If the server fails while the block runs, the
-    callback ``ended`` is called with the exception, in the server's thread.
+    The arguments are those of ``trioquorum.serve``, plus the optional callback ``ended``. If the server fails, that
+    callback is called with the exception, in the server's thread. The server stops at the end of the ``with`` block.
+    Acknowledged writes are already on disk, so they survive even if the program is killed.
     """
 
     def __init__(

@@ -32,13 +32,13 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as the instance ``me`` sees it.
 
-    ``quorum`` is true while this instance's peer is serving as the leader or a follower. On an instance that is only a
-    client, it is true while any voter is. ``leader`` is the address of the cluster's leader, which is unrelated to the
-    winner of an ``Election``.
+    ``quorum`` is true while this instance's peer is serving as the leader or a follower. If this instance runs no peer,
+    it is true while at least one voter is serving. ``leader`` is the address of the cluster's leader, which is
+    unrelated to the winner of an ``Election``.
 
-    ``changing_to`` is the new list of voters while a change of members is pending. ``waiting_for`` says what currently
-    prevents a quorum, writes or that change. If nothing does, it names the members that are reachable but cannot take
-    part.
+    ``changing_to`` is the new list of voters while a change of members is pending. ``waiting_for`` is a message that
+    explains why the cluster has no quorum, refuses writes, or cannot complete such a change. If there is no such
+    problem, it names any member that cannot join, such as one that belongs to another cluster, and is otherwise None.
     """
 
     me: str

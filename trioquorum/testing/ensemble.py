@@ -57,10 +57,10 @@ FrameTranslator = Callable[[tuple[str, str], int, bool, bytes, int], Iterable[by
 class MemoryEnsemble:
     """An in-memory ensemble, created by ``open_ensemble``.
 
-    The peers communicate through ``network``, in which a test can inject faults. ``trace`` holds the most recent events
-    of all peers, and ``frames`` counts the messages that they have sent. ``safety`` checks each event against the
-    protocol's invariants. If a peer fails or violates an invariant, the ``open_ensemble`` block raises its error. All
-    times are seconds on Trio's clock.
+    The attribute ``network`` is the simulated network between the peers, in which a test can inject faults. ``trace``
+    holds the most recent log events of all peers, and ``frames`` counts the messages that they have sent. ``safety``
+    checks each event against the protocol's invariants. If a peer fails or violates an invariant, the ``open_ensemble``
+    block raises its error. All times are seconds on Trio's clock.
     """
 
     def __init__(
@@ -297,8 +297,8 @@ async def open_ensemble(
         groups: Each voter's group, in order, for hierarchical quorums. With it, ``weights`` gives each one's weight.
         disk: Creates each peer's first disk. By default, a flush takes ``flush_latency_s``.
         failed: Called for every peer that fails.
-        joiners: The number of spare peers that a test can add by a reconfiguration; see ``server_line``. They have the
-            highest ids, are not started, and are unknown to the other peers. If ``groups`` is set, they are observers.
+        joiners: The number of spare peers, which a test can start and then add with ``Client.reconfig``. They have the
+            highest ids. If the voters are divided into ``groups``, the spare peers are observers.
         alone: Make the only peer a standalone server.
         sasl_users: SASL user names and their passwords.
 

@@ -89,6 +89,14 @@ def test_api_shows_bound_types_and_marks_aliases():
     assert "``leads`` for ``is_leader``" in api.expand("- `trioquorum.client.blocking.Candidacy`")
 
 
+@pytest.mark.parametrize("name", [it for it in api.entries() if ".blocking." in it])
+def test_blocking_docstrings_do_not_describe_the_async_client(name):
+    kind = resolve_name(name)
+    methods = [each for key, each in inspect.getmembers(kind) if key in api._members(kind)]
+    for each in (kind, *(it for it in methods if not inspect.iscoroutinefunction(it))):
+        assert not re.search(r"is\s+cancelled|async\s+with|await\s", each.__doc__), each
+
+
 EXAMPLES = {
     name: textwrap.dedent(found[1])
     for name in api.entries()

@@ -4,6 +4,10 @@ Any number of threads may share one client. A background thread keeps its sessio
 another in a second thread, and ``on_state`` and other listeners run in a third. Callbacks may therefore block, and may
 call the client.
 
+A function that you pass to the ``run`` method of an ``Election``, ``Queue`` or ``Partition`` executes in another
+thread, while ``run`` waits. It does not see the caller's thread-local data. Create objects that are bound to one
+thread, such as SQLite connections, inside the function.
+
 Python cannot cancel a thread, so the code in a ``with lock as handle:`` block keeps running if the lock is lost.
 ``handle.lost`` is then true, and every client call inside the block raises ``SessionExpiredError``, as does the end of
 the block. The client never releases the lock itself before the thread has left the block.

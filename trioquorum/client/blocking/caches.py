@@ -91,7 +91,7 @@ class TreeCache(_Recipe[recipes.TreeCache], InterruptSafeContext[Tree]):
         with TreeCache(client, "/settings") as settings:
             assert settings.nodes["/settings/theme"].data == b"dark"
 
-    ``on_change`` is called in the thread of the watchers.
+    ``on_change(path, node)`` is called in the client's background thread for watch callbacks, not in your own thread.
     """
 
     _recipe_class = recipes.TreeCache
@@ -182,8 +182,9 @@ class ChildrenCache(TreeCache):
 class NodeCache(TreeCache):
     """A local copy of one znode without its children; otherwise like ``TreeCache``.
 
-    If the znode does not exist at the start, ``on_change`` is first called when the znode is created. It is also called
-    when a child is created or deleted, because that changes the znode's ``Stat``.
+    The optional callback ``on_change(path, node)`` is called when the znode is loaded, created, changed or deleted. If
+    the znode is missing when the cache starts, there is no call until it is created. Creating or deleting a child also
+    causes a call, because that changes the znode's metadata (its ``Stat``).
     """
 
     _recipe_class = recipes.NodeCache

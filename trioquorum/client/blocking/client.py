@@ -53,7 +53,7 @@ class Client:
             data, stat = client.get("/greeting")
             assert (data, stat.version) == (b"hello", 0)
 
-    It takes the arguments of ``trioquorum.client.connect_tcp``, and has the calls of ``trioquorum.client.Client``.
+    It takes the arguments of ``trioquorum.client.connect_tcp``, and sends the same requests as the async client.
     """
 
     def __init__(
@@ -98,14 +98,15 @@ class Client:
     def close(self) -> None:
         """Close the session, which deletes its ephemeral znodes. This also happens when the program exits.
 
-        Closing marks the client's locks as lost, and lets queue consumers finish their current entry. The session stays
-        open until every ``with lock:`` block has ended, so that no other client gets a lock while your code still uses
-        it. A lock taken with ``acquire`` keeps the session open until ``release``, but for at most half a session
-        timeout.
+        Closing sets ``handle.lost`` on the client's locks, to tell your code to stop, and lets queue consumers finish
+        their current entry. The session stays open until every ``with lock:`` block has ended, so that no other client
+        gets a lock while your code still uses it. For a lock taken with ``acquire``, it stays open until ``release``,
+        but for at most half a session timeout.
 
-        ``close`` waits for the functions that you passed to a recipe's ``run``, such as ``Election.run``, unless it is
-        called from such a function. A second Ctrl-C ends that wait. If a ``with lock:`` block is still running,
-        ``close`` returns anyway, and the session is closed in the background when the block ends.
+        ``close`` waits until the functions that you passed to a recipe's ``run``, such as ``Election.run``, have
+        returned. Ctrl-C ends that wait, and such a function does not wait for itself if it calls ``close``. ``close``
+        does not wait for the end of a ``with lock:`` block: it returns, and the session is closed in the background
+        when the block ends.
 
         Leaving ``with Client(...)`` closes the client too, and first releases the locks that the same thread took with
         ``acquire``.

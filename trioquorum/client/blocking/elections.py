@@ -84,6 +84,9 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
             while not candidacy.is_leader:
                 candidacy.changed()
             print("leading, with token", candidacy.fencing_token)
+
+    Unlike the async class, this one cannot cancel your code when the leadership is lost, so check ``is_leader`` or
+    ``handle.lost`` while you work.
     """
 
     def __init__(self, client: Client, path: str, *, identifier: bytes | str = b"", names: Names = "kazoo") -> None:
@@ -103,15 +106,27 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy]):
             return token
         return None if self._candidacy is None else self._candidacy.fencing_token
 
-    leading = _wrap_context_manager(recipes.Election.leading, _handle)
+    def leading(self, name: bytes = b"", *, timeout: float | None = None) -> AbstractContextManager[LockHandle]:
+        """Wait for the leadership, and lead during the ``with`` block, which must check ``handle.lost`` as it works.
+
+        The block keeps running if the leadership is lost, because Python cannot cancel a thread. Another candidate may
+        then lead at the same time. After a loss, client calls inside the block raise ``SessionExpiredError``, as does
+        the end of the block.
+
+        Raises:
+            TimedOut: this candidate did not become the leader within ``timeout`` seconds.
+        """
+        return _wrap_context_manager(recipes.Election.leading, _handle)(self, name, timeout=timeout)
+
     candidates = _wrap_recipe_method(recipes.Election.candidates)
     leader = _wrap_recipe_method(recipes.Election.leader)
 
     def run(self, work: Callable[[LockHandle], T], name: bytes = b"") -> T:
         """Wait for the leadership, run ``work(handle)`` in a separate thread, and return its result.
 
-        ``work`` should return soon after ``handle.lost`` becomes true. It is started again when this candidate leads
-        again.
+        If the leadership is lost, your function ``work`` keeps running, because Python cannot cancel a thread. It must
+        check ``handle.lost`` and return, since another candidate may be leading. It is called again when this candidate
+        next leads.
 
         Raises:
             SessionExpiredError: the election or the client was closed before ``work`` had finished.

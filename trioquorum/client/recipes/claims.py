@@ -43,12 +43,13 @@ class SharedLock(Generic[W]):
     def is_acquired(self) -> bool:
         """True if the caller holds the lock, through ``with lock:`` or ``acquire``, and has not lost it.
 
-        The value depends on who reads it. Unlike in kazoo, it is False in unrelated threads and tasks, and in later
-        jobs of a thread pool. Pass the lock's handle to such code, which can then read ``handle.lost`` and call
-        ``release(handle)``.
+        ``is_acquired`` is true only for the thread or task that acquired the lock. Unrelated threads and tasks, and
+        later jobs of a thread pool, read False even while the lock is held. To let such code check or release the lock,
+        pass it the handle that ``acquire`` returned.
 
-        If a lock from ``acquire`` has been lost, reading this property also releases it, so
-        ``if lock.is_acquired: lock.release()`` leaves nothing behind.
+        A lock that was lost, as in a network outage, must still be released, because its znode may block other clients.
+        The common cleanup ``if lock.is_acquired: lock.release()`` would skip that, so reading this property releases a
+        lost lock that came from ``acquire``.
         """
         own = self._claims.find_own()
         if own is not None and _is_lost(own):

@@ -77,18 +77,21 @@ class LockHandle:
 
         Any thread may read it. It is accurate immediately after a pause or a suspend of the machine.
 
-        Four times per session timeout, the client checks that a quorum of servers still knows its session. If these
-        checks go unanswered, the lock counts as lost after 70 to 95 % of the session timeout. The holder thus learns of
-        the loss before the servers can expire the session and give the lock to another client. If a reconnect changes
-        the session timeout, the lowest value applies.
+        While it holds a lock, the client checks four times per session timeout that a quorum of servers still knows its
+        session. If these checks go unanswered, ``lost`` becomes true after 70 to 95 % of the session timeout. The
+        holder thus learns of the loss before the servers can expire the session and give the lock to another client.
 
-        With Java ZooKeeper servers, each check is a write that changes nothing, and there are eight per session
-        timeout. The lock counts as lost after 55 to 70 % of the timeout without a successful check. A full disk on the
-        servers therefore loses the lock too.
+        If the servers are Java ZooKeeper, the client verifies its session with an empty write, eight times per session
+        timeout. ``lost`` becomes true when no such write has succeeded for 55 to 70 % of the timeout. This also happens
+        if the servers cannot write because their disks are full.
 
-        With Java ZooKeeper servers, ``lost`` is set in time only if the session timeout is at least two ticks. A client
-        of an observer that replicates from a follower needs four ticks. ``lost`` can also be set too late if a server
-        lowers the session timeout on a reconnect and its reply never arrives.
+        ``lost`` should become true before another client can get the lock. With Java ZooKeeper servers, that requires a
+        session timeout of at least two ticks, which is their default minimum. It requires four ticks if the client's
+        server is an observer that copies its data from a follower.
+
+        A server may grant a shorter session timeout when the client reconnects, and the client then uses that value. If
+        the server is Java ZooKeeper and its reply is lost, the client still assumes the longer timeout, so another
+        client may get the lock before ``lost`` becomes true.
         """
         return bool(self._loss_reason())
 
@@ -144,9 +147,10 @@ class LockHandle:
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call ``function`` in a worker thread, and keep the lock until it returns, even if the caller is cancelled.
 
-        The async client keeps the lock in the same way if its holder starts a thread with ``asyncio.to_thread``,
+        A thread cannot be cancelled, so the async client delays the release of a lock until the holder's worker threads
+        have returned. It detects threads that are started with this method, ``asyncio.to_thread``,
         ``loop.run_in_executor``, or ``to_thread.run_sync`` of AnyIO or Trio. With ``threading.Thread`` or
-        ``executor.submit``, call the function through ``handle.run`` to get that protection.
+        ``executor.submit``, run your function as ``handle.run(function)`` so that the release waits for it too.
         """
         return await anyio.to_thread.run_sync(partial(self.run, function, *args, **kwargs))
 

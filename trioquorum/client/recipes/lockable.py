@@ -77,8 +77,9 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
         outage. That cancels an ``async with lock:`` block, but not a caller of ``acquire``, so check ``handle.lost``
         while you work.
 
-        If you never release a lost lock, the client does so when you next try to acquire this lock object, or one
-        session timeout after the handle has reported the loss.
+        Call ``release`` even if the lock is lost, because its znode may still exist and block other clients. If you do
+        not, the client releases it when you next try to acquire this lock object, or one session timeout after
+        ``handle.lost`` has told you of the loss.
 
         Raises:
             TimedOut: the lock was not acquired within ``timeout`` seconds.
@@ -110,8 +111,8 @@ class Lockable(ABC, SharedLock["_Block[V] | _Acquisition[V]"], Generic[V]):
         If ``handle`` is omitted, this releases the lock that the caller acquired last. A lock taken by ``async with``
         cannot be released early: ``release`` returns False, and the block keeps the lock until it ends.
 
-        Always pass ``handle`` if tasks share this lock object. Without it, a task that has never called ``acquire`` is
-        assumed to release for the current holder, so it can release another task's lock by mistake.
+        If several tasks share this lock object, always pass the ``handle`` that ``acquire`` returned. Without it, a
+        ``release`` in a task that never called ``acquire`` releases the lock of whichever task holds it.
 
         Raises:
             SessionExpiredError: the lock was lost before, so another client may have held it meanwhile.
