@@ -66,21 +66,21 @@ class FrameSplitter:
             data = bytes(partial)
             partial.clear()
         self._needed = _LENGTH_BYTES
-        at, end = 0, len(data)
-        while end - at >= _LENGTH_BYTES:
+        at, start, end = 0, _LENGTH_BYTES, len(data)  # A frame begins at ``at``, and its payload at ``start``.
+        while start <= end:
             size: int = read_i32_be(data, at)
             if not 0 <= size <= self.limit:
                 raise FrameRefused(size, self.limit, frames)
-            following = at + _LENGTH_BYTES + size
+            following = start + size
             if following > end:
                 self._needed = _LENGTH_BYTES + size
                 if size >= LONG_BYTES:
                     self._long = BytesIO()
-                    self._long.write(data[at + _LENGTH_BYTES :])
+                    self._long.write(data[start:])
                     return frames
                 break
-            frames.append(data[at + _LENGTH_BYTES : following])
-            at = following
+            frames.append(data[start:following])
+            at, start = following, following + _LENGTH_BYTES
         if at < end:
             partial += data[at:] if at else data
         return frames

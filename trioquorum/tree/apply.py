@@ -25,7 +25,7 @@ import msgspec
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import EAGER_CHECKSUM_BYTES, checksum_in_slices
-from trioquorum.tree.node import NodeRecord, new_record, record_stat, ttl_owner
+from trioquorum.tree.node import STAT_BYTES, NodeRecord, new_record, record_stat, ttl_owner
 from trioquorum.tree.paths import parent_of
 from trioquorum.tree.quotas import QUOTA_PREFIX, count_in_slices, stats_target
 from trioquorum.wire.jute import Record
@@ -73,8 +73,9 @@ class Applied(msgspec.Struct, gc=False):
 
     def stat(self) -> bytes:
         """Return the node's stat right after the change, or empty bytes if the result has none."""
-        if self.record is not None:
-            return record_stat(self.record)
+        record = self.record
+        if record is not None:
+            return record[-STAT_BYTES:] if isinstance(record, bytes) else record.stat
         header = self.header
         return b"" if header is None else record_stat(new_record(self.data, header.zxid, header.time_ms, self.session))
 
@@ -102,7 +103,11 @@ def apply_txn(tree: DataTree, txn: Txn) -> Applied:
 def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> Applied:
     """Apply one record to the tree: a whole transaction, or one operation of a multi."""
     if type(record) is SetDataTxn:  # Fast path: the most frequent types skip the table lookup.
-        return _set_data(tree, header, kind, record)
+        path, data = record.path, record.data
+        stored = tree.set_data(path, data, record.version, header.zxid, header.time_ms)
+        if stored is None:
+            return Applied(Code.NONODE, kind, path)
+        return Applied(0, kind, path, stored, None, data if kind == _RECONFIG else None)
     if type(record) is CreateTxn:
         return _create(tree, header, kind, record, header.session if record.ephemeral else 0)
     if type(record) is DeleteTxn:
@@ -114,14 +119,6 @@ def apply_part(tree: DataTree, header: TxnHeader, kind: int, record: Record) -> 
     if apply is None:
         raise PeerProtocolError(f"unknown transaction record type {type(record).__name__}")
     return apply(tree, header, kind, record)
-
-
-def _set_data(tree: DataTree, header: TxnHeader, kind: int, record: SetDataTxn) -> Applied:
-    path, data = record.path, record.data
-    stored = tree.set_data(path, data, record.version, header.zxid, header.time_ms)
-    if stored is None:
-        return Applied(Code.NONODE, kind, path)
-    return Applied(0, kind, path, stored, None, data if kind == _RECONFIG else None)
 
 
 def _create_container(tree: DataTree, header: TxnHeader, kind: int, record: CreateContainerTxn) -> Applied:

@@ -47,7 +47,7 @@ from trioquorum.tree.paths import CONFIG, QUOTA, ROOT, SYSTEM, parent_of
 from trioquorum.tree.table import NodeTable
 from trioquorum.tree.watches import WatchTables
 from trioquorum.wire.fields import write_buffer
-from trioquorum.wire.records import CONTAINER_OWNER, Acl, Op
+from trioquorum.wire.records import CONTAINER_OWNER, OPEN_ACL_LIST, Acl, Op
 
 _QUOTAS: Final = f"{QUOTA}/"
 
@@ -201,7 +201,7 @@ class DataTree:
         if parent is None or path == ROOT:
             return Code.NONODE
         # Add the ACL to the map before the node to the tree: a snapshot writes them in this order.
-        acl_id = self.acls.acquire(acl)
+        acl_id = OPEN_ACL_ID if acl is OPEN_ACL_LIST else self.acls.acquire(acl)
         length = len(data) if data else 0
         if owner or length > INLINE_MAX:
             record = new_record(data, zxid, time_ms, self.owners.owner_session(owner))
@@ -311,11 +311,7 @@ class DataTree:
             self.child_lists.invalidate(parent_of(path))
         if owner:
             self._index_owned(path, owner)
-        if (
-            parent is not None
-            and isinstance(parent.children, ShardedChildren)
-            and not self.long_reads >= _CHILDREN_READS
-        ):
+        if parent is not None and type(parent.children) is ShardedChildren and not self.long_reads >= _CHILDREN_READS:
             self.long_reads |= _CHILDREN_READS
 
     def _index_owned(self, path: str, owner: int) -> None:

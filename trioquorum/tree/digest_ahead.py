@@ -189,7 +189,9 @@ class _Overlay:
         node = self.nodes.get(path)
         if node is not None:
             return node
-        known = self.tree.nodes[path]
+        known = self.tree.nodes.get(path)
+        if known is None:
+            raise KeyError(path)
         digest: int = known.digest
         self.rest -= digest
         tail = get_tail(known)

@@ -24,9 +24,9 @@ _ILLEGAL = re.compile(
 
 def validate_path(path: Text) -> bool:
     """Whether a node may have this path: absolute, no empty, ``.`` or ``..`` component, no forbidden character."""
-    if path is None or not path.startswith("/"):
+    if not path or path[0] != "/":
         return False
-    if path.isascii() and path.isprintable() and not ("//" in path or "/." in path or path.endswith("/")):
+    if path.isascii() and path.isprintable() and not ("//" in path or "/." in path or path[-1] == "/"):
         return True  # Fast path for nearly all paths, much cheaper than the regular expression below.
     return path == ROOT or _ILLEGAL.search(path) is None
 

@@ -27,12 +27,13 @@ from typing import Final, Protocol
 import msgspec
 
 from trioquorum.errors import Code, MemberIdTooLarge, PeerProtocolError, RequestFailed, RequestTooLong
-from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, acl_bytes, check_acl, fixup_acl
+from trioquorum.tree.acl import OPEN_ACL, OPEN_ACL_ID, AclList, Identity, acl_bytes, check_acl, fixup_acl
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.growth import NODE_BYTES, GrowthGuard
 from trioquorum.tree.node import ttl_owner, versions_and_length
 from trioquorum.tree.paths import (
     CONFIG,
+    ROOT,
     SPECIAL,
     is_well_formed,
     parent_of,
@@ -43,7 +44,7 @@ from trioquorum.tree.paths import (
 from trioquorum.tree.quotas import QUOTA_PREFIX, Excess, excesses, is_valid_write
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.tree.write_options import PrepOptions as PrepOptions
-from trioquorum.wire.client import NodeRequest, decode_node_request, iter_multi_ops
+from trioquorum.wire.client import CREATES_WITHOUT_TTL, NodeRequest, decode_node_request, iter_multi_ops
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import BYTES_PER_SLICE, encode_in_slices, is_long
 from trioquorum.wire.records import (
@@ -126,11 +127,11 @@ class PendingChanges:
         change = self._changes.get(path)
         if change is not None:
             return change if change.exists else None
-        node = self._tree.nodes.get(path)
+        node = self._tree.nodes.get(path, child_stat=False)
         if node is None:
             return None
         children = 0 if node.children is None else len(node.children)
-        acl = self._tree.acls.get(node.acl)
+        acl = OPEN_ACL if node.acl == OPEN_ACL_ID else self._tree.acls.get(node.acl)
         version, aversion, data_bytes = versions_and_length(node)
         return Change(version, aversion, node.cversion, children, acl, node.owner, data_bytes)
 
@@ -140,10 +141,17 @@ class PendingChanges:
         Raises:
             RequestFailed: NONODE.
         """
-        change = self.find(path)
-        if change is None:
+        change = self._changes.get(path) or self.find(path)
+        if change is None or not change.exists:
             raise RequestFailed(Code.NONODE)
         return change
+
+    def exists(self, parent_path: str, path: str) -> bool:
+        """Return whether the node at ``path``, whose parent is ``parent_path``, will exist."""
+        change = self._changes.get(path)
+        if change is not None:
+            return change.exists
+        return path == ROOT or self._tree.nodes.has_child(parent_path, path)
 
     def proposed(self, path: str) -> bool:
         """Whether a change of this node, or of its child list, is outstanding."""
@@ -157,15 +165,17 @@ class PendingChanges:
 
     def mark_proposed(self, zxid: int) -> None:
         """Assign ``zxid`` to the changes of the current request, which has been proposed."""
-        steps = self._steps
-        for step in steps[self._proposed :]:
+        steps, at = self._steps, self._proposed
+        self._proposed = end = len(steps)
+        while at < end:
+            step = steps[at]
+            at += 1
             step.zxid = zxid
             before, change = step.before, step.change
             if before is not None and before.owner and before.owner != change.owner:
                 self._forget_ephemeral(step.path, self._tree.owners.owner_session(before.owner))
             if change.owner and change.exists and (session := self._tree.owners.owner_session(change.owner)):
                 self._ephemerals.setdefault(session, set()).add(step.path)
-        self._proposed = len(steps)
 
     def roll_back(self) -> None:
         """Undo all changes of the current request, which has failed."""
@@ -186,7 +196,9 @@ class PendingChanges:
         if len(steps) > self._proposed:
             self._applied = zxid  # Defer: the current request may still fail and restore the earlier changes.
             return
-        count, most = 0, max(DISCARDS_PER_SLICE, len(steps) // 8)
+        count, most = 0, len(steps) // 8
+        if most < DISCARDS_PER_SLICE:  # Interpreted, ``max`` is much slower.
+            most = DISCARDS_PER_SLICE
         for step in steps:
             if step.zxid > zxid or count == most:
                 break
@@ -309,6 +321,8 @@ _CHECK: Final = int(Op.CHECK)
 _SET_ACL: Final = int(Op.SET_ACL)
 _CREATE_CONTAINER: Final = int(Op.CREATE_CONTAINER)
 _CREATE_TTL: Final = int(Op.CREATE_TTL)
+_PLAIN_CREATES: Final = (_CREATE, _CREATE2)
+_EXTENDED_CREATES: Final = (_CREATE_CONTAINER, _CREATE_TTL)
 _CONTAINER_FLAG: Final = int(CreateFlag.CONTAINER)
 _MAY_DELETE: Final = int(Perm.DELETE)
 _MAY_READ: Final = int(Perm.READ)
@@ -335,7 +349,7 @@ def next_version(current: int, expected: int) -> int:
     Raises:
         RequestFailed: BADVERSION, if another version was expected.
     """
-    if expected not in (-1, current):
+    if expected != -1 and expected != current:
         raise RequestFailed(Code.BADVERSION)
     if current == INT_MAX:
         return INT_MIN
@@ -380,7 +394,7 @@ def prepare_operation(
 ) -> Record:
     """Prepare a write to one znode. ``check_session`` may be false if the session was checked in the same slice."""
     op = body.op
-    if (body.flags and body.flags not in _PLAIN_FLAGS) or op in (_CREATE_CONTAINER, _CREATE_TTL):
+    if (body.flags and body.flags not in _PLAIN_FLAGS) or op in _EXTENDED_CREATES:
         check_create_mode(op, body.flags, body.ttl_ms, extended_types=checks.options.extended_types)
     if check_session:
         checks.sessions.check(request.session, request.owner)
@@ -401,19 +415,23 @@ def create(
     ephemeral = flags != 0 and flags in _EPHEMERAL_FLAGS
     if ephemeral and request.owner is LOCAL_SESSION:
         raise RequestFailed(Code.EPHEMERALONLOCALSESSION)
-    path = require_path(body.path)
+    path = body.path
+    valid = validate_path(path)  # An invalid path fails only after the ACL check, and a sequence suffix may fix it.
+    if path is None or not valid:
+        path = require_path(path)
     parent_path = parent_of(path)
     acl = body.acl
     if acl is not OPEN_ACL_LIST:
         acl = fixup_acl(acl, request.auth, checks.options.acl_rules)
     pending = checks.pending
     parent = pending.get(parent_path)
-    check_acl(parent.acl, _MAY_CREATE, request.auth)
+    if parent.acl is not OPEN_ACL:
+        check_acl(parent.acl, _MAY_CREATE, request.auth)
     if flags and flags in _SEQUENTIAL_FLAGS:
         path += sequence_suffix(parent.cversion)
-    if not validate_path(path):
+    if not valid and not validate_path(path):
         raise RequestFailed(Code.BADARGUMENTS)
-    if pending.find(path) is not None:
+    if pending.exists(parent_path, path):
         raise RequestFailed(Code.NODEEXISTS)
     if parent.owner and checks.tree.owners.owner_session(parent.owner):
         raise RequestFailed(Code.NOCHILDRENFOREPHEMERALS)
@@ -425,7 +443,7 @@ def create(
     checks.growth.admit(NODE_BYTES + len(path) + data_bytes + (0 if acl is OPEN_ACL_LIST else acl_bytes(acl)))
     cversion = parent.cversion + 1 if parent.cversion != INT_MAX else INT_MIN
     record: CreateTxn | CreateContainerTxn | CreateTtlTxn
-    if op in (_CREATE, _CREATE2):
+    if op in _PLAIN_CREATES:
         owner = request.session if ephemeral else 0
         record = CreateTxn(path, data, acl, ephemeral, cversion)
     elif op == Op.CREATE_CONTAINER:
@@ -447,7 +465,8 @@ def delete(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> Del
         raise RequestFailed(Code.BADARGUMENTS)
     parent_path = parent_of(path)
     parent = checks.pending.get(parent_path)
-    check_acl(parent.acl, _MAY_DELETE, request.auth)
+    if parent.acl is not OPEN_ACL:
+        check_acl(parent.acl, _MAY_DELETE, request.auth)
     node = checks.pending.get(path)
     next_version(node.version, body.version)
     if node.children:
@@ -472,8 +491,11 @@ def delete_container(checks: WriteChecks, requested: str | None) -> DeleteTxn:
 
 def set_data(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> SetDataTxn:
     """Prepare a setData."""
-    path, node = _valid_node(checks.pending, body.path)
-    check_acl(node.acl, _MAY_WRITE, request.auth)
+    path = body.path
+    if path is None or (node := checks.pending.find(path)) is None:
+        raise _missing_node_error(path)
+    if node.acl is not OPEN_ACL:
+        check_acl(node.acl, _MAY_WRITE, request.auth)
     data = body.data
     data_bytes = len(data) if data else 0
     if path.startswith(QUOTA_PREFIX) and not is_valid_write(path, data):
@@ -505,8 +527,11 @@ def set_acl(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> Se
 
 def check(checks: WriteChecks, request: WriteRequest, body: NodeRequest) -> CheckVersionTxn:
     """Prepare a version check inside a multi."""
-    path, node = _valid_node(checks.pending, body.path)
-    check_acl(node.acl, _MAY_READ, request.auth)
+    path = body.path
+    if path is None or (node := checks.pending.find(path)) is None:
+        raise _missing_node_error(path)
+    if node.acl is not OPEN_ACL:
+        check_acl(node.acl, _MAY_READ, request.auth)
     return CheckVersionTxn(path, next_version(node.version, body.version))
 
 
@@ -554,13 +579,9 @@ def _with_children(node: Change, more: int, cversion: int) -> Change:
     return Change(node.version, node.aversion, cversion, node.children + more, node.acl, node.owner, node.data_bytes)
 
 
-def _valid_node(pending: PendingChanges, path: str | None) -> tuple[str, Change]:
-    """Return the path and its node. An existing path is valid, so validation is only needed to choose the error."""
-    node = None if path is None else pending.find(path)
-    if path is None or node is None:
-        _full_path(path)
-        raise RequestFailed(Code.NONODE)
-    return path, node
+def _missing_node_error(path: str | None) -> RequestFailed:
+    """Return the error for a path that was not found. An existing path is valid, so only this case needs validation."""
+    return RequestFailed(Code.NONODE if validate_path(path) else Code.BADARGUMENTS)
 
 
 def _full_path(path: str | None) -> str:
@@ -683,7 +704,7 @@ def _multi(prep: Prep, request: WriteRequest, _zxid: int) -> Iterator[Record | N
     per_slice, bytes_max = checks.tree.slice_write_nodes, checks.options.txn_bytes_max
     parts: list[NodeRequest] = []
     for part in iter_multi_ops(request.body):
-        if part.op in (_CREATE, _CREATE2, _CREATE_CONTAINER):
+        if part.op in CREATES_WITHOUT_TTL:
             part.op = _create_type(part.flags)
         parts.append(part)
         if len(parts) % per_slice == 0:

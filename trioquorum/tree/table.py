@@ -90,11 +90,14 @@ class NodeTable:
         """Every node that has children."""
         yield from self._parents.values()
 
-    def get(self, path: str) -> Node | None:
-        """Return the unpacked node at ``path``, or None."""
+    def get(self, path: str, child_stat: bool = True) -> Node | None:
+        """Return the unpacked node at ``path``, or None.
+
+        Without ``child_stat``, the cversion, numChildren and pzxid in the node's record may be out of date.
+        """
         node = self._dirty.get(path) or self._read_cache.get(path)
         if node is not None:
-            if node.pending_pzxid is not None:
+            if node.pending_pzxid is not None and child_stat:
                 update_child_stat(node, node.pending_pzxid)
             return node
         stored = self._find(path)
@@ -114,9 +117,14 @@ class NodeTable:
         if parent is None or path == ROOT:
             return parent
         children = parent.children
-        if isinstance(children, ShardedChildren):  # Compiled code calls the method of a known type directly.
+        if isinstance(children, dict):  # Compiled code calls the method of a known type directly.
             return children.get(path)
         return None if children is None else children.get(path)
+
+    def has_child(self, parent_path: str, path: str) -> bool:
+        """Return whether ``path``, whose parent is ``parent_path``, exists. The root is not a child."""
+        parent = self._parents.get(parent_path)
+        return parent is not None and parent.children is not None and path in parent.children
 
     def as_parent(self, path: str) -> Node | None:
         """Return the node at ``path`` for adding or removing a child, or None. Its stat may be out of date."""
@@ -134,7 +142,7 @@ class NodeTable:
         if node is not None:
             return node
         children = parent.children
-        if isinstance(children, ShardedChildren):
+        if isinstance(children, dict):
             return children.get(path)
         return None if children is None else children.get(path)
 
@@ -172,32 +180,32 @@ class NodeTable:
 
     def _insert(self, parent: Node, path: str, stored: StoredNode) -> bool:
         children = parent.children
-        if children is None:
-            parent.children = {path: stored}
-        elif isinstance(children, ShardedChildren):
-            if not children.add(path, stored):
+        if isinstance(children, dict):
+            if children.setdefault(path, stored) is not stored:
                 return False
-        elif children.setdefault(path, stored) is not stored:
+            if len(children) > UNSHARDED_CHILDREN_MAX:
+                parent.children = ShardedChildren(children)
+        elif children is None:
+            parent.children = {path: stored}
+        elif not children.add(path, stored):
             return False
-        elif len(children) > UNSHARDED_CHILDREN_MAX:
-            parent.children = ShardedChildren(children)
         self._count += 1
         return True
 
     def _replace(self, path: str, stored: StoredNode) -> None:
         children = self._parents[parent_of(path)].children
-        if isinstance(children, ShardedChildren):
-            children.replace(path, stored)
-        elif children is not None:
+        if isinstance(children, dict):
             children[path] = stored
+        elif children is not None:
+            children.replace(path, stored)
 
     def remove(self, parent: Node, path: str, stored: StoredNode, digest: int) -> None:
         """Remove a childless node, whose checksum is ``digest``, from its parent."""
         children = parent.children
-        if isinstance(children, ShardedChildren):
-            children.remove(path)
-        elif children is not None:
+        if isinstance(children, dict):
             del children[path]
+        elif children is not None:
+            children.remove(path)
         if not children:
             parent.children = None
         _discard(self._read_cache, path)

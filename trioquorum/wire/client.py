@@ -47,6 +47,9 @@ _DELETE: Final = int(Op.DELETE)
 _CHECK: Final = int(Op.CHECK)
 _SET_DATA: Final = int(Op.SET_DATA)
 _SET_ACL: Final = int(Op.SET_ACL)
+_PATH_AND_VERSION: Final = (_DELETE, _CHECK)
+CREATES_WITHOUT_TTL: Final = (_CREATE, _CREATE2, _CREATE_CONTAINER)
+"""The opcodes whose body is a CreateRequest."""
 _PASSWORD_SALT = 0xB3415C00
 MULTI_END: Final = MultiHeader(-1, True, -1).encode()
 """Terminates the operations of a multi request and the results of its reply."""
@@ -129,14 +132,14 @@ def decode_node_request(op: int, body: bytes, start: int = 0) -> tuple[NodeReque
         if op == _SET_DATA:
             path, data, at = decode_text_and_buffer(body, start)
             return NodeRequest(op, path, read_i32_be(body, at), data), at + 4
-        if op in (_CREATE, _CREATE2, _CREATE_CONTAINER):
+        if op in CREATES_WITHOUT_TTL:
             path, data, at = decode_text_and_buffer(body, start)
             acl_end = at + _OPEN_ACL_LENGTH
             if body[at:acl_end] == OPEN_ACL_BYTES:
                 return NodeRequest(op, path, -1, data, OPEN_ACL_LIST, read_i32_be(body, acl_end)), acl_end + 4
             create, at = CreateRequest.decode_from(body, start)
             return NodeRequest(op, path, -1, data, create.acl, create.flags), at
-        if op in (_DELETE, _CHECK):
+        if op in _PATH_AND_VERSION:
             path, at = decode_text(body, start)
             return NodeRequest(op, path, read_i32_be(body, at)), at + 4
     except IndexError:
@@ -210,7 +213,7 @@ def decode_multi(body: bytes, at: int = 0) -> list[tuple[int, Record]]:
 def _as_record(part: NodeRequest) -> Record:
     if part.op == _SET_DATA:
         return SetDataRequest(part.path, part.data, part.version)
-    if part.op in (_DELETE, _CHECK):
+    if part.op in _PATH_AND_VERSION:
         return PathVersionRequest(part.path, part.version)
     if part.op == _CREATE_TTL:
         return CreateTtlRequest(part.path, part.data, part.acl, part.flags, part.ttl_ms)

@@ -62,9 +62,27 @@ def write_buffer(out: BytesWriter, data: bytes | None) -> None:
     out.write(data)
 
 
+def write_text_and_buffer(out: BytesWriter, text: str, data: bytes | None) -> None:
+    """Append a ustring and a buffer, such as a path and its data."""
+    try:
+        raw = text.encode()
+    except UnicodeEncodeError:
+        raw = raw_text(text)
+    write_i32_be(out, len(raw))
+    out.write(raw)
+    if data is None:
+        write_i32_be(out, -1)
+    else:
+        write_i32_be(out, len(data))
+        out.write(data)
+
+
 def encode_text(text: str | None) -> bytes:
     """Encode a ustring."""
-    return NULL if text is None else encode_buffer(raw_text(text))
+    if text is None:
+        return NULL
+    raw = raw_text(text)
+    return len(raw).to_bytes(LENGTH_BYTES, "big") + raw
 
 
 def encode_buffer(data: bytes | None) -> bytes:

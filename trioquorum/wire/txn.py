@@ -20,6 +20,7 @@ from trioquorum.wire.fields import (
     encode_text,
     write_buffer,
     write_text,
+    write_text_and_buffer,
 )
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Op
@@ -56,6 +57,8 @@ _CHECK: Final = int(Op.CHECK)
 _MULTI: Final = int(Op.MULTI)
 _ERROR: Final = int(Op.ERROR)
 _RECONFIG: Final = int(Op.RECONFIG)
+_PLAIN_CREATES: Final = (_CREATE, _CREATE2)
+_DELETE_OR_CHECK: Final = (_DELETE, _CHECK)
 _CONTAINER_OR_TTL: Final = frozenset((int(Op.CREATE_CONTAINER), int(Op.CREATE_TTL)))
 _DIGEST_BYTES: Final = 12
 _DIGEST_VERSION: Final = b"\0\0\0\2"
@@ -140,12 +143,10 @@ class Txn(msgspec.Struct, gc=False):
 def write_record(out: BytesWriter, record: Record) -> None:
     """Append an encoded record. The frequent types avoid the generated codecs, which are not compiled."""
     if type(record) is SetDataTxn:
-        write_text(out, record.path)
-        write_buffer(out, record.data)
+        write_text_and_buffer(out, record.path, record.data)
         write_i32_be(out, record.version)
     elif type(record) is CreateTxn and record.acl is OPEN_ACL_LIST:
-        write_text(out, record.path)
-        write_buffer(out, record.data)
+        write_text_and_buffer(out, record.path, record.data)
         out.write(OPEN_ACL_BYTES)
         out.append(1 if record.ephemeral else 0)
         write_i32_be(out, record.parent_cversion)
@@ -262,9 +263,9 @@ def _decode_frequent(kind: int, data: bytes, start: int) -> tuple[Record, int]:
         path, value, at = decode_text_and_buffer(data, start)
         if path is not None:
             return SetDataTxn(path, value, read_i32_be(data, at)), at + 4
-    elif kind in (_CREATE, _CREATE2):
+    elif kind in _PLAIN_CREATES:
         return _decode_create(data, start)
-    elif kind in (_DELETE, _CHECK):
+    elif kind in _DELETE_OR_CHECK:
         path, at = decode_text(data, start)
         if path is not None:
             return (DeleteTxn(path), at) if kind == _DELETE else (CheckVersionTxn(path, read_i32_be(data, at)), at + 4)
