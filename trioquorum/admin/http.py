@@ -15,11 +15,12 @@ import msgspec
 import trio
 
 from trioquorum.admin.settings import AdminLimits
+from trioquorum.admin.signature import SASL_HEADER
 from trioquorum.process.clocks import wall_clock_ms
 
 RECEIVE_BYTES: Final = 16 << 10
 UNIQUE_HEADERS: Final = frozenset(
-    ("host", "origin", "authorization", "upgrade", "connection", "sec-websocket-protocol")
+    ("host", "origin", "authorization", "upgrade", "connection", "sec-websocket-protocol", SASL_HEADER)
 )
 """Headers that access control depends on. A request that repeats one is rejected."""
 

@@ -36,7 +36,7 @@ from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable
 from trioquorum.storage.contents import Kind, inspect_directory
-from trioquorum.tools.monitor.admin_client import NotAllowed, QueryFailed, fetch_tree, stream_changes
+from trioquorum.tools.monitor.admin_client import Credentials, NotAllowed, QueryFailed, fetch_tree, stream_changes
 from trioquorum.wire.records import Stat
 
 POLL_S: Final = 0.5
@@ -164,6 +164,9 @@ class PastSource:
                     proof = f"{client.session}:{client.session_timeout_ms}:0"
                     await trio.to_thread.run_sync(self._fetch_tree_from_peers, query, proof, abandon_on_cancel=True)
                     return
+                for scheme, secret in options.identities():
+                    await client.add_auth(scheme, secret)
+                await client.sync()  # If a login is missing, concurrent requests would only see a lost connection.
                 files = Files(self._data_dir, self._log_dir)
                 recent = min((zxid for zxid, _ in files.logs()[-2:]), default=0)
                 if not await self._has_witness(client, files, recent) and await _logged_session(client, files) is None:
@@ -185,11 +188,11 @@ class PastSource:
     def _strip_chroot(self, path: str) -> str:
         return path[len(self._chroot) :] or "/"
 
-    def _admin(self) -> tuple[list[str], str, str]:
-        """Return the admin URLs, their token, and the first digest identity: HTTP can carry no other kind."""
-        known = self.options.identities()
-        identity = next((f"{scheme}:{secret.decode()}" for scheme, secret in known if scheme == "digest"), "")
-        return *self.options.admin_ports(), identity
+    def _admin(self) -> tuple[list[str], Credentials]:
+        """Return the admin URLs and the credentials for them. A request can carry only one digest login."""
+        digest = next((secret.decode() for scheme, secret in self.options.identities() if scheme == "digest"), "")
+        urls, token = self.options.admin_ports()
+        return urls, Credentials(token, digest, self.options.sasl())
 
     @contextmanager
     def _explaining_failures(self) -> Iterator[None]:
@@ -309,7 +312,24 @@ def reporting_history_errors(options: ConnectionOptions, path: str) -> Iterator[
         except NoSource as error:
             znodes.exit_with(znodes.ClientExit.NO_SERVER, str(error))
         except NotAllowed as error:
-            znodes.exit_with(znodes.ClientExit.NOT_ALLOWED, f"{error}; --auth-file gives your identity")
+            znodes.exit_with(znodes.ClientExit.NOT_ALLOWED, f"{error}; {_access_advice(options, str(error))}")
+
+
+def _access_advice(options: ConnectionOptions, reason: str) -> str:
+    """Return what the user can do about a history query that an admin port denied with ``reason``."""
+    if reason.endswith("a token is required"):
+        return "--admin-token-file must name a file with the servers' admin token"
+    if reason.endswith("--admin-token-file"):
+        return "start the servers with that option, or run this command on a server's machine"
+    if reason.endswith("wrong password"):
+        return "check the login in --auth-file"
+    if options.sasl():
+        advice = "--auth-file gives your identity, but the admin port of an older version ignores SASL logins"
+    elif options.tls_certificate is not None:
+        advice = "the admin port cannot check certificates, only the passwords in --auth-file"
+    else:
+        advice = "--auth-file gives your identity"
+    return f"{advice}; on a server's machine, --data-dir reads its files instead"
 
 
 def decode_node_data(node: Json) -> bytes | None:

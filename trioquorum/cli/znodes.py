@@ -334,7 +334,7 @@ def explain_error(code: Code, path: str) -> tuple[ClientExit, str]:
         case Code.AUTHFAILED:
             return (
                 ClientExit.NOT_ALLOWED,
-                "the servers refuse this identity; expected a value like digest:name:password",
+                "authentication failed; check the user name and password in --auth-file, and the login's scheme",
             )
         case Code.SESSIONCLOSEDREQUIRESASLAUTH:
             return (

@@ -66,7 +66,10 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Strip the realm (the part after ``@``) from client principals in ACLs."""
 
     kerberos_name_rules: str = "DEFAULT"
-    """``auth_to_local`` rules that map principals to names. A principal that no rule matches keeps its full name."""
+    """``auth_to_local`` rules that map principals to names. A principal that no rule matches keeps its full name.
+
+    By default, a name in an ACL includes the ``@REALM`` suffix only for a principal from another realm.
+    """
 
     kerberos_default_realm: str = ""
     """The realm that the rule ``DEFAULT`` applies to; by default the ``default_realm`` of ``krb5.conf``."""

@@ -132,7 +132,7 @@ class Authentication:
                 client.sasl = self._begin_sasl()
             answer = client.sasl.step(request.token or b"")
             if client.sasl.user:
-                self._sasl_user(client, client.sasl.user)
+                _add(client, self.sasl_identities(client.sasl.user))
         except (SaslFailed, AuthRefused) as error:
             required = "sasl" in self.required
             if not isinstance(client.sasl, _FailedLogin):
@@ -156,13 +156,14 @@ class Authentication:
             raise SaslFailed("this server has no SASL users; add them, or have the client connect without a login")
         return DigestServer(self._settings.sasl_users, self._nonce())
 
-    def _sasl_user(self, client: Client, user: str) -> None:
+    def sasl_identities(self, user: str) -> list[Identity]:
+        """Return the identities of a SASL user who has authenticated."""
         proved = [("sasl", user)]
         if self._settings.sasl_any_user:
             proved.append(("sasl", self._settings.sasl_any_user))
         if user in self._settings.sasl_super_users:
             proved.append(SUPER)
-        _add(client, proved)
+        return proved
 
     def guard(self, take: Callable[[Client, bytes], None], client: Client, payload: bytes) -> None:
         """Pass a request to ``take`` if the client is authenticated or is authenticating; otherwise reject it."""

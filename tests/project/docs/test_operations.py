@@ -270,9 +270,25 @@ def require_password(reader):
     reader.append_configuration("[auth]")
     reader.restart_all()
     reader.replay("echo sasl")
-    reader.replay("trioquorum acl")
+    reader.replay("trioquorum acl /hello")
+    reader.replay("trioquorum acl / ")
+    use_restricted_znode(reader.servers[0])
     assert reader.run_program("login_client") == "b'world'\n"
     reader.servers[0].run("systemctl start trioquorum-backup.service")
+
+
+def use_restricted_znode(machine):
+    """Check that the page's read-only user cannot delete, and that history and undo work with the page's logins."""
+    machine.run("echo sasl:reports:and-this > reports.login")
+    reports, admin = (f"--tls-authority ca.pem --auth-file {user}.login" for user in ("reports", "admin"))
+    token = "--admin-token-file /etc/trioquorum/admin-token"
+    assert "not allowed" in machine.attempt(f"trioquorum delete /hello {reports}").stdout
+    assert "--admin-token-file must name" in machine.attempt(f"trioquorum history /hello {admin}").stdout
+    machine.run(f"trioquorum set /hello mistake {admin}")
+    changes = machine.run(f"trioquorum history /hello --last 2 {token} {reports}")
+    _, before = re.findall(rf"({HEXADECIMAL})  /hello", changes)
+    machine.run(f"trioquorum undo /hello --at {before} --go {token} {admin}")
+    assert machine.run(f"trioquorum get /hello {reports}").strip() == "world"
 
 
 WALKTHROUGH = {

@@ -147,7 +147,11 @@ class Queue(_Recipe[recipes.Queue]):
 
 
 class TimedLease(_Recipe[recipes.TimedLease]):
-    """A lease that outlives sessions, for cron jobs."""
+    """A lease that outlives sessions, for cron jobs.
+
+    Durations are in seconds. The end of a lease is rounded up to a whole second, so a lease can last up to one second
+    longer than requested.
+    """
 
     def __init__(self, client: Client, path: str) -> None:
         super().__init__(client, lambda it: recipes.TimedLease(it, path))

@@ -13,19 +13,34 @@ from urllib.parse import urlencode, urlsplit
 import msgspec
 import trio
 
+from trioquorum.admin.signature import SASL_HEADER, sign
 from trioquorum.errors import DOES_NOT_LEAD, ConfigError, ConnectFailed
 from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.process.clocks import wall_clock_ms
 
 
+class Credentials(msgspec.Struct, frozen=True):
+    """The admin token, a digest login as ``user:password``, and a SASL user with its password. All are optional."""
+
+    token: str = ""
+    digest: str = ""
+    sasl: tuple[str, str] | None = None
+
+    def headers(self, target: str) -> dict[str, str]:
+        """Return the headers that authenticate a request to ``target``, which is a path with its query string."""
+        parts = [f"{scheme} {value}" for scheme, value in (("Bearer", self.token), ("digest", self.digest)) if value]
+        headers = {"Authorization": ", ".join(parts)} if parts else {}
+        return headers | ({SASL_HEADER: sign(*self.sasl, target)} if self.sasl else {})
+
+
 @contextmanager
 def _request(
-    url: str, path: str, authorization: str, timeout_s: float, body: dict[str, object] | None = None
+    url: str, path: str, credentials: Credentials, timeout_s: float, body: dict[str, object] | None = None
 ) -> Iterator[HTTPResponse]:
     """Send a request and yield the response. With a body it is a POST, otherwise a GET."""
     parts = urlsplit(url)
     connection = HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
-    headers = {"Authorization": authorization} if authorization else {}
+    headers = credentials.headers(path)
     try:
         if body is None:
             connection.request("GET", path, headers=headers)
@@ -37,11 +52,11 @@ def _request(
 
 
 def _request_json(
-    url: str, path: str, authorization: str, timeout_s: float, body: dict[str, object] | None = None
+    url: str, path: str, credentials: Credentials, timeout_s: float, body: dict[str, object] | None = None
 ) -> tuple[int, dict[str, Any]]:
     """Return the status and JSON body of a short response, or status 0 and an ``error`` if the request failed."""
     try:
-        with _request(url, path, authorization, timeout_s, body) as answer:
+        with _request(url, path, credentials, timeout_s, body) as answer:
             return answer.status, _decode_response(answer.read())
     except (OSError, HTTPException, ValueError) as error:
         return 0, {"error": str(error) or type(error).__name__}
@@ -57,11 +72,7 @@ def _decode_response(body: bytes) -> dict[str, Any]:
 
 def get_json(url: str, path: str, token: str, timeout_s: float) -> dict[str, Any]:
     """Return the JSON response of an admin port to a GET. A failure is reported in its ``error`` field."""
-    return _request_json(url, path, _bearer(token), timeout_s)[1]
-
-
-def _bearer(token: str) -> str:
-    return f"Bearer {token}" if token else ""
+    return _request_json(url, path, Credentials(token), timeout_s)[1]
 
 
 # Load statistics, merged across peers.
@@ -89,7 +100,7 @@ async def fetch_load(urls: Sequence[str], token: str, by: str = "requests") -> E
     answers: dict[str, dict[str, Any]] = {}
 
     async def ask(url: str) -> None:
-        asked = url, "/commands/top", _bearer(token), TOP_TIMEOUT_S
+        asked = url, "/commands/top", Credentials(token), TOP_TIMEOUT_S
         _, answers[url] = await trio.to_thread.run_sync(_request_json, *asked, abandon_on_cancel=True)
 
     async with trio.open_nursery() as nursery:
@@ -132,7 +143,7 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
     """
     refusals = {}
     for url in urls:
-        status, reply = _request_json(url, "/commands/handover", _bearer(token), HANDOVER_TIMEOUT_S, {"to": to})
+        status, reply = _request_json(url, "/commands/handover", Credentials(token), HANDOVER_TIMEOUT_S, {"to": to})
         if status == 200:
             return int(reply["leader_id"])
         refusals[url] = reply.get("error")
@@ -177,9 +188,11 @@ class NotAllowed(ConfigError):
 class _SessionResolver:
     """Adds client addresses and identities to changes. It buffers changes to look their sessions up in batches."""
 
-    def __init__(self, urls: Sequence[str], authorization: str, on_object: Callable[[dict[str, Any]], object]) -> None:
+    def __init__(
+        self, urls: Sequence[str], credentials: Credentials, on_object: Callable[[dict[str, Any]], object]
+    ) -> None:
         self._urls = urls
-        self._authorization = authorization
+        self._credentials = credentials
         self._on_object = on_object
         self._waiting: list[dict[str, Any]] = []
         self._unknown: set[str] = set()
@@ -218,18 +231,18 @@ class _SessionResolver:
     def _query_all(self, path: str) -> dict[str, dict[str, Any]]:
         """Send a GET to all peers, and return the successful responses that arrive in time."""
         urls = [url for url in self._urls if self._backoff_until.get(url, 0) <= wall_clock_ms()]
-        replies = get_from_all(urls, path, self._authorization)
+        replies = get_from_all(urls, path, self._credentials)
         found = {url: reply for url, (status, reply) in replies.items() if status == 200}
         self._backoff_until |= {url: wall_clock_ms() + BACKOFF_MS for url in urls if url not in found}
         return found
 
 
-def get_from_all(urls: Sequence[str], path: str, authorization: str) -> dict[str, tuple[int, dict[str, Any]]]:
+def get_from_all(urls: Sequence[str], path: str, credentials: Credentials) -> dict[str, tuple[int, dict[str, Any]]]:
     """Send a GET to all peers, and return the status and body of the responses that arrive in time."""
     found: dict[str, tuple[int, dict[str, Any]]] = {}
 
     async def get(url: str) -> None:
-        request = url, path, authorization, FAN_OUT_TIMEOUT_S
+        request = url, path, credentials, FAN_OUT_TIMEOUT_S
         found[url] = await trio.to_thread.run_sync(_request_json, *request, abandon_on_cancel=True)
 
     async def get_all() -> None:
@@ -246,28 +259,26 @@ def _ready_first(urls: Sequence[str]) -> list[str]:
     """Return the serving peers, then the others that respond. Silent peers are omitted, unless all are silent."""
     if len(urls) == 1:
         return list(urls)
-    statuses = {url: status for url, (status, _) in get_from_all(urls, "/ready", "").items()}
+    statuses = {url: status for url, (status, _) in get_from_all(urls, "/ready", Credentials()).items()}
     return sorted((url for url in urls if url in statuses), key=lambda url: statuses[url] != 200) or list(urls)
-
-
-def _authorization(token: str, identity: str) -> str:
-    return ", ".join(filter(None, (_bearer(token), identity.replace(":", " ", 1))))
 
 
 def _failure(errors: Sequence[Exception]) -> Exception:
     """Combine the errors of all peers. The result is a plain ``ConnectFailed`` only if no peer responded."""
-    reasons = "; ".join(dict.fromkeys(map(str, errors)))
+    urls_by_reason: dict[str, list[str]] = {}
+    for message in dict.fromkeys(map(str, errors)):
+        url, _, reason = message.partition(": ")
+        urls_by_reason.setdefault(reason, []).append(url)
+    reasons = "; ".join(f"{', '.join(urls)}: {reason}" for reason, urls in urls_by_reason.items())
     if not all(isinstance(each, ConnectFailed) for each in errors):
         return HistoryUnavailable(reasons)
     return QueryFailed(reasons) if any(isinstance(each, QueryFailed) for each in errors) else ConnectFailed(reasons)
 
 
 def fetch_tree(
-    urls: Sequence[str], token: str, identity: str, parameters: dict[str, str]
+    urls: Sequence[str], credentials: Credentials, parameters: dict[str, str]
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Return the znodes and the trailer of a past subtree, from the first peer that can prove it.
-
-    ``identity`` is like ``digest:name:password``, or empty.
 
     Raises:
         ConfigError: the query is invalid or not allowed, or no peer can prove the result (``HistoryUnavailable``).
@@ -278,16 +289,14 @@ def fetch_tree(
     for url in _ready_first(urls):
         found: list[dict[str, Any]] = []
         try:
-            _stream_response(
-                url, f"/commands/tree?{urlencode(parameters)}", _authorization(token, identity), found.append
-            )
+            _stream_response(url, f"/commands/tree?{urlencode(parameters)}", credentials, found.append)
         except (ConnectFailed, HistoryUnavailable) as error:
             errors.append(error)
             continue
         *nodes, trailer = found
         if "verified" in trailer:
             return nodes, trailer
-        note = f"{url} runs an older version, which does not verify the past"
+        note = f"{url}: this server runs an older version, which does not verify the past"
         errors.append(HistoryUnavailable(f"{note}; upgrade it, or use --data-dir"))
         unproven = unproven or (nodes, trailer | {"notes": [*trailer["notes"], note]})
     if unproven is not None and "session" not in parameters:
@@ -297,8 +306,7 @@ def fetch_tree(
 
 def stream_changes(
     urls: Sequence[str],
-    token: str,
-    identity: str,
+    credentials: Credentials,
     parameters: dict[str, str],
     on_object: Callable[[dict[str, Any]], object],
 ) -> None:
@@ -308,17 +316,16 @@ def stream_changes(
         ConfigError: the query is invalid or not allowed.
         ConnectFailed: no peer responded, or the response was truncated.
     """
-    authorization = _authorization(token, identity)
     if len(urls) == 1:
-        _stream_response(urls[0], f"/commands/history?{urlencode(parameters)}", authorization, on_object)
+        _stream_response(urls[0], f"/commands/history?{urlencode(parameters)}", credentials, on_object)
         return
-    clients = _SessionResolver(urls, authorization, on_object)
+    clients = _SessionResolver(urls, credentials, on_object)
     attempts = [(url, {"complete": "1"}) for url in _ready_first(urls)]
     errors: list[Exception] = []
     while attempts:
         url, more = attempts.pop(0)
         try:
-            _stream_response(url, f"/commands/history?{urlencode(parameters | more)}", authorization, clients.add)
+            _stream_response(url, f"/commands/history?{urlencode(parameters | more)}", credentials, clients.add)
         except HistoryUnavailable as error:
             errors.append(error)
             attempts += [(url, {})] if more else []
@@ -332,9 +339,11 @@ def stream_changes(
     raise _failure(errors)
 
 
-def _stream_response(url: str, path: str, authorization: str, on_object: Callable[[dict[str, Any]], object]) -> None:
+def _stream_response(
+    url: str, path: str, credentials: Credentials, on_object: Callable[[dict[str, Any]], object]
+) -> None:
     try:
-        with _request(url, path, authorization, HISTORY_TIMEOUT_S) as answer:
+        with _request(url, path, credentials, HISTORY_TIMEOUT_S) as answer:
             if answer.status != 200:
                 reply = _decode_response(answer.read())
                 raise _error_for(answer.status, f"{url}: {reply.get('error') or reply}")

@@ -20,7 +20,7 @@ from trioquorum.config.text_file import read_java_text
 from trioquorum.config.zookeeper.entries import read_entries
 from trioquorum.config.zookeeper.servers import address, admin_port, parse_servers
 from trioquorum.errors import ConnectFailed
-from trioquorum.tools.monitor.admin_client import get_from_all, get_json
+from trioquorum.tools.monitor.admin_client import Credentials, get_from_all, get_json
 from trioquorum.tools.monitor.status import (
     NO_ADDRESS,
     PeerStatus,
@@ -180,7 +180,7 @@ async def select_admin_ports(
 
 def read_membership(urls: Sequence[str]) -> tuple[dict[int, str], dict[int, str | None]]:
     """Return the responding ``urls`` by peer id, and the other members that those list, with their configured URLs."""
-    replies = {url: reply for url, (_, reply) in get_from_all(urls, "/peers.json", "").items()}
+    replies = {url: reply for url, (_, reply) in get_from_all(urls, "/peers.json", Credentials()).items()}
     covered = {reply["self"]: url for url, reply in replies.items() if reply.get("self") is not None}
     members = [peer for reply in replies.values() for peer in reply.get("peers", ())]
     return covered, {peer["id"]: peer["admin"] for peer in members if peer["id"] not in covered}

@@ -1,0 +1,104 @@
+"""A password that lets ``get`` read a znode also lets ``history``, ``--at`` and ``undo`` read its past."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import trio
+from typer.testing import CliRunner
+
+from tests.admin.test_commands import Administered
+from trioquorum.admin.signature import SASL_HEADER, sign
+from trioquorum.cli import app
+from trioquorum.client import connect_tcp
+from trioquorum.tree.acl import digest_id
+from trioquorum.wire.records import Acl
+
+pytestmark = [pytest.mark.realtime, pytest.mark.long]
+
+PASSWORDS = {"admin": "root", "billing": "pä:ss, w€rd", "other": "third"}
+LOGINS = {
+    "none": "",
+    "digest": "digest:ann:secret",
+    "sasl": f"sasl:billing:{PASSWORDS['billing']}",
+    "superuser": "sasl:admin:root",
+    "other user": "sasl:other:third",
+    "both": "sasl:other:third\ndigest:ann:secret",
+    "wrong password": "sasl:admin:no",
+    "unknown user": "sasl:nobody:root",
+    "superuser as digest": "digest:admin:root",
+}
+READERS = {
+    "": {"digest", "sasl", "superuser", "both"},
+    "sasl": {"sasl", "superuser", "both"},
+    "digest": {"digest", "both"},
+}
+"""The logins that may read ``/hello``, for each required scheme."""
+
+
+@pytest.fixture(scope="module", params=READERS)
+def secured(request, tmp_path_factory):
+    directory, required = tmp_path_factory.mktemp("logins"), request.param
+
+    async def write(hosts):
+        async with connect_tcp(hosts, sasl=("admin", "root")) as client:
+            await client.add_auth("digest", b"ann:secret")
+            acl = [Acl(31, "sasl", "billing"), Acl(31, "digest", digest_id(b"ann:secret", "sha1"))]
+            await client.create("/hello", b"before", acl=acl)
+            zxid = client.last_zxid
+            await client.set("/hello", b"after")
+            return hex(zxid)
+
+    def run(login, *words):
+        (directory / "login").write_text(LOGINS[login], "utf-8")
+        options = ["--auth-file", str(directory / "login")] if LOGINS[login] else []
+        return CliRunner().invoke(app, [*words, "--ensemble", str(ensemble.config), *options])
+
+    with Administered(directory) as ensemble:
+        users = "".join(f"{name} = {json.dumps(password)}\n" for name, password in PASSWORDS.items())
+        with ensemble.config.open("a") as file:
+            file.write(f"\n[auth]\nrequired_schemes = {[required] if required else []}\n")
+            file.write(f'sasl_super_users = ["admin"]\n[auth.sasl_users]\n{users}')
+        ensemble.start().wait_serving()
+        zxid = trio.run(write, ensemble.host(ensemble.leader()))
+        data_dir = next(directory.rglob("version-2")).parent
+        yield SimpleNamespace(ensemble=ensemble, run=run, required=required, zxid=zxid, data_dir=str(data_dir))
+
+
+@pytest.mark.parametrize("login", LOGINS)
+def test_admin_port_accepts_the_same_logins_as_get(secured, login):
+    expected = (0, True) if login in READERS[secured.required] else (6, False)
+    assert secured.run(login, "get", "/hello").exit_code == expected[0]
+    for command in (["history"], ["get", "--at", secured.zxid], ["undo", "--at", secured.zxid]):
+        result = secured.run(login, *command, "/hello")
+        assert (result.exit_code, "before" in result.output) == expected, (command, result.output)
+
+
+@pytest.mark.parametrize("login", ["none", "digest", "superuser"])
+def test_data_directory_needs_only_the_login_for_a_session(secured, login):
+    is_admitted = not secured.required or LOGINS[login].startswith(secured.required)
+    for command in (["history"], ["get", "--at", secured.zxid]):
+        result = secured.run(login, *command, "/hello", "--data-dir", secured.data_dir)
+        assert ("before" if is_admitted else "require authentication") in result.output
+
+
+@pytest.mark.parametrize("secured", [""], indirect=True)
+def test_error_messages_name_the_cause(secured):
+    assert "check the user name and password" in secured.run("wrong password", "get", "/hello").stderr
+    assert "authentication failed" in secured.run("wrong password", "history", "/hello").stderr
+    assert "--data-dir" in secured.run("other user", "history", "/hello").stderr
+    assert "cannot check certificates" in secured.run("none", "history", "/hello", "--tls-certificate", "a.pem").stderr
+    assert secured.run("sasl", "undo", "/hello", "--at", "10m ago").stderr.count("the past is known from") == 1
+
+
+@pytest.mark.parametrize("secured", [""], indirect=True)
+def test_signature_is_valid_only_for_its_own_history_query(secured):
+    def status(target, signed, user="admin", password="root"):
+        return secured.ensemble.ask(1, "GET", target, headers={SASL_HEADER: sign(user, password, signed)})[0]
+
+    query = "/commands/history?path=/hello"
+    assert status(query, query) == 200
+    assert status(query, "/commands/history?path=/other") == 401
+    assert status(query, query, "nobody", "") == 401
+    assert status("/commands/snapshot?streaming=false", "/commands/snapshot?streaming=false") == 401
+    assert secured.ensemble.ask(1, "GET", query, headers={SASL_HEADER: "admin:\xe4"})[0] == 401
