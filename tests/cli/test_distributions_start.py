@@ -49,6 +49,7 @@ class Distribution(ServerGroup[Server], Served):
     def start(self, text: Callable[[int], str]) -> None:
         for i in self.ids:
             data = self.folder / str(i)
+            data.mkdir(exist_ok=True)  # text() may write files into it.
             write_zoo_cfg(data / "zoo.cfg", data, [f"admin.serverPort={self.admin[i]}", COMMON + text(i)], i)
             self.servers[i].launch(serve_command("--config", data / "zoo.cfg"))
         self.wait_serving()

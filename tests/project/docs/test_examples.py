@@ -1,17 +1,13 @@
-"""Runs the programs and replays the transcripts of every page that has no test of its own."""
+"""Runs the programs of every page that has no test of its own."""
 
 import os
-import shlex
 import subprocess
 import sys
 
 import pytest
-from typer.testing import CliRunner
 
-from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.samples import sample
-from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, normalize, own_test, read, steps
-from trioquorum import cli
+from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, own_test, read
 
 pytestmark = pytest.mark.realtime
 
@@ -35,6 +31,7 @@ def test_no_block_escapes_the_tests(page):
         for program in blocks(page, "python"):
             assert file_name(program).removesuffix(".py") in read(test)
     else:
+        assert not blocks(page, "console"), "a page with a transcript needs its own test"
         assert sum(name.startswith(f"{page}:") for name in PROGRAMS) == len(blocks(page, "python")), (
             "repeated file name"
         )
@@ -49,35 +46,3 @@ def test_program_runs(program, tmp_path):
     env = os.environ | PLUGINS | {"PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "transports")))}
     ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
-
-
-def run_pipeline(line, hosts):
-    """Return the output of a command line. ``trioquorum`` runs in this process, and other programs in a shell."""
-    piped, shown = b"", ""
-    *sources, last = line.split(" | ")
-    for part in (*sources, last):
-        words = shlex.split(part)
-        if words[0] == "trioquorum":
-            done = CliRunner().invoke(cli.app, words[1:], input=piped, env={"TRIOQUORUM_ENSEMBLE": hosts})
-            piped, shown = done.stdout_bytes, shown + (done.output if part is last else done.stderr)
-        else:
-            piped = subprocess.run(["sh", "-c", part], input=piped, capture_output=True, check=True).stdout
-            shown += piped.decode() if part is last else ""
-    return shown
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("page", [page for page in GENERIC_PAGES if blocks(page, "console")])
-def test_transcript_matches_output(page, tmp_path):
-    transcript = steps("".join(blocks(page, "console")))
-    assert transcript
-    port, admin = free_ports(2)
-    url = f"http://127.0.0.1:{admin}"
-    serve = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", tmp_path, "--port", str(port), "--admin", url]
-    with subprocess.Popen(serve, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
-        try:
-            wait_until("it serves", lambda: mode(port) == "standalone")
-            for line, output in transcript:
-                assert normalize(run_pipeline(line, f"127.0.0.1:{port}")) == normalize(output), line
-        finally:
-            server.terminate()
