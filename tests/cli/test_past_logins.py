@@ -86,7 +86,9 @@ def test_data_directory_needs_only_the_login_for_a_session(secured, login):
 def test_error_messages_name_the_cause(secured):
     assert "check the user name and password" in secured.run("wrong password", "get", "/hello").stderr
     assert "authentication failed" in secured.run("wrong password", "history", "/hello").stderr
-    assert "--data-dir" in secured.run("other user", "history", "/hello").stderr
+    denied = secured.run("other user", "history", "/hello").stderr
+    assert "a user with READ permission" in denied
+    assert "--data-dir" in denied
     assert "cannot check certificates" in secured.run("none", "history", "/hello", "--tls-certificate", "a.pem").stderr
     assert secured.run("sasl", "undo", "/hello", "--at", "10m ago").stderr.count("the past is known from") == 1
 

@@ -24,7 +24,7 @@ from trioquorum.errors import ConfigError, ConnectFailed
 from trioquorum.offline.moments import format_time
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable
-from trioquorum.tools.monitor.admin_client import EnsembleLoad, fetch_load
+from trioquorum.tools.monitor.admin_client import TOKEN_ADVICE, EnsembleLoad, fetch_load
 from trioquorum.tools.monitor.status import EnsembleStatus, PeerStatus, ensemble_status, silent_followers
 
 if TYPE_CHECKING:
@@ -51,7 +51,9 @@ LAG_SHOWN: Final = 1000
 
 def status(
     options: ConnectionOptions,
-    strict: Annotated[bool, typer.Option("--strict", help=f"Exit with {DEGRADED} if any peer has a problem.")] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help=f"Exit with {DEGRADED} if any peer has a problem besides refused clients.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show the state of every peer. Exits with 1 if there is no quorum."""
@@ -214,17 +216,15 @@ def _print_table(found: EnsembleStatus) -> None:
 
 
 def _is_unhealthy(peer: PeerStatus) -> bool:
-    return bool(peer.problem) or peer.role == "read-only"
+    """Return whether a peer has a problem. Refused clients do not count, because one wrong password would be enough."""
+    refused_clients = "; ".join(str(each) for each in peer.refusals if each.action == "admit")
+    return (peer.problem or "") != refused_clients or peer.role == "read-only"
 
 
 def _count_degraded(found: EnsembleStatus) -> int:
-    """Count the unhealthy peers, except those that only refused a client, or that only this command cannot reach."""
+    """Count the unhealthy peers, except those that only this command cannot reach."""
     in_sync = silent_followers(found.peers)
-    return sum(_is_unhealthy(peer) and peer not in in_sync and not _only_refused_clients(peer) for peer in found.peers)
-
-
-def _only_refused_clients(peer: PeerStatus) -> bool:
-    return peer.role != "read-only" and [peer.problem] == [str(it) for it in peer.refusals if it.action == "admit"]
+    return sum(_is_unhealthy(peer) and peer not in in_sync for peer in found.peers)
 
 
 def _colour(peer: PeerStatus) -> str:
@@ -395,7 +395,8 @@ def top(
         if as_json or not sys.stdout.isatty():
             found = trio.run(partial(fetch_load, urls, token, by))
             if len(found.problems) == len(urls):
-                raise ConnectFailed("; ".join((*found.problems, ENABLE_ADMIN)))
+                reasons = "; ".join(found.problems)
+                raise ConnectFailed(reasons if TOKEN_ADVICE in reasons else f"{reasons}; {ENABLE_ADMIN}")
             found.problems.extend(problems)
             if as_json:
                 print_json(found)

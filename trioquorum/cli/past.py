@@ -324,7 +324,7 @@ def _access_advice(options: ConnectionOptions, reason: str) -> str:
     if reason.endswith("wrong password"):
         return "check the login in --auth-file"
     if options.sasl():
-        advice = "--auth-file gives your identity, but the admin port of an older version ignores SASL logins"
+        advice = "--auth-file must name a user with READ permission (older servers ignore SASL logins here)"
     elif options.tls_certificate is not None:
         advice = "the admin port cannot check certificates, only the passwords in --auth-file"
     else:

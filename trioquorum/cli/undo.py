@@ -52,7 +52,8 @@ def undo(
     Undo does not restore ephemeral znodes or quotas (the size limits of subtrees). It never overwrites a change that
     another client makes while it runs. A deleted znode that it restores starts again at version 0.
 
-    The command checks permissions and quotas before its first write, and can be repeated after an interruption.
+    The command checks permissions and quotas before its first write, and can be repeated after an interruption. Even
+    with --partial, you must be allowed to read the whole past subtree.
     """
     options = options.with_environment()
     with reporting_history_errors(options, path):

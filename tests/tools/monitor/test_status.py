@@ -579,3 +579,13 @@ async def test_refusals_are_shown_with_their_remedy() -> None:
     for peer in (await look_at(waiting, refusing)).peers:
         assert [each.cause for each in peer.refusals] == ["former_voters_missing"]
         assert "former_voters_missing: old list. To resolve it, run `recover`" in peer.problem
+
+
+@pytest.mark.parametrize(("actions", "exit_code"), [(["admit"], 0), (["admit", "admit"], 0), (["admit", "write"], 3)])
+async def test_strict_status_shows_refused_clients_but_does_not_fail(actions, exit_code) -> None:
+    refusals = [{"action": action, "cause": "cause", "reason": "why", "remedy": "fix"} for action in actions]
+    lines = "".join(f"refusal={json.dumps(each)}\n" for each in refusals)
+    async with peers({**serving("standalone", 5), "conf": lines}) as (address,):
+        command = ["status", "--strict", "--json", "-E", f"{address.host}:{address.port}"]
+        result = await trio.to_thread.run_sync(CliRunner().invoke, cli.app, command)
+    assert (result.exit_code, json.loads(result.stdout)["peers"][0]["refusals"]) == (exit_code, refusals)

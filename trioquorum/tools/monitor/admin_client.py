@@ -18,6 +18,8 @@ from trioquorum.errors import DOES_NOT_LEAD, ConfigError, ConnectFailed
 from trioquorum.offline.timeline import HistoryUnavailable
 from trioquorum.process.clocks import wall_clock_ms
 
+TOKEN_ADVICE: Final = "check --admin-token-file"
+
 
 class Credentials(msgspec.Struct, frozen=True):
     """The admin token, a digest login as ``user:password``, and a SASL user with its password. All are optional."""
@@ -68,6 +70,11 @@ def _decode_response(body: bytes) -> dict[str, Any]:
         return msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError:
         return {"error": body.decode(errors="replace").strip() or "no answer"}
+
+
+def _describe_failure(url: str, reason: str | None) -> str:
+    """Return the message for a failed request, with advice if the admin token was missing or wrong."""
+    return f"{url}: {reason} ({TOKEN_ADVICE})" if reason == "a token is required" else f"{url}: {reason}"
 
 
 def get_json(url: str, path: str, token: str, timeout_s: float) -> dict[str, Any]:
@@ -126,7 +133,7 @@ def merge_loads(answers: Sequence[dict[str, Any]], by: str = "requests") -> Ense
         clients=sorted(clients, key=lambda each: -each[key])[:ROWS_MAX],
         paths=sorted(paths.values(), key=lambda each: -each["writes_per_s"] - each["reads_per_s"])[:ROWS_MAX],
         slowest=sorted(slowest, key=lambda each: -each["ms"])[:ROWS_MAX],
-        problems=[f"{answer['url']}: {answer['error']}" for answer in answers if answer.get("error")],
+        problems=[_describe_failure(answer["url"], answer["error"]) for answer in answers if answer.get("error")],
     )
 
 
@@ -147,7 +154,7 @@ def hand_over(urls: Sequence[str], token: str, to: int | None) -> int:
         if status == 200:
             return int(reply["leader_id"])
         refusals[url] = reply.get("error")
-    reasons = [f"{url}: {why}" for url, why in refusals.items() if why != DOES_NOT_LEAD]
+    reasons = [_describe_failure(url, why) for url, why in refusals.items() if why != DOES_NOT_LEAD]
     raise ConnectFailed("; ".join(reasons) or "none of these peers leads; `trioquorum status` shows the leader, if any")
 
 
