@@ -9,6 +9,7 @@ from kazoo.client import KazooClient
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -168,7 +169,7 @@ def client(running: RunningEnsemble) -> Iterator[Any]:
 
 
 @pytest.mark.interop
-@pytest.mark.parametrize("size", [91, 10_000, 1_000_000])
+@pytest.mark.parametrize("size", sample([91, 10_000, 1_000_000], long=[1_000_000]))
 def test_saved_value_is_visible_to_other_client(opened: Watched, client: Any, size: int) -> None:
     page = opened.page
     path = f"/{NAME}{size}"

@@ -169,10 +169,10 @@ TERM = {"leader": 3, "epoch": 1}
         ([(5, 1, "page_lost"), (6, 3, "learner_left", {"learner": 1}), (7, 2, "state_changed")], 7),
     ],
 )
-def test_timeline_ends_a_term_when_the_leader_has_no_quorum(opened, events, end):
+def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, end):
     synced = [(1, 3, "learner_synced", {"learner": learner}) for learner in (1, 2)]
     established = [(2, peer, "established", TERM) for peer in (3, 1, 2)]
-    assert opened.page.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == [end]
+    assert modules.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == [end]
 
 
 def test_peers_are_not_shown_as_failed_while_the_page_connects(opened):

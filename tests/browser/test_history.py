@@ -15,6 +15,7 @@ from playwright.sync_api import Page, expect
 from tests.admin.test_feed import parts
 from tests.browser.conftest import WITHIN_S, RunningEnsemble, Watched
 from tests.kit.launcher import wait_until
+from tests.kit.samples import sample
 from trioquorum.admin.feed import (
     AnyFrame,
     EventFrame,
@@ -111,6 +112,7 @@ def test_last_election_replays_in_slow_motion(opened: Watched) -> None:
     expect(page.locator(".eras title")).to_contain_text(led)
 
 
+@pytest.mark.nightly
 def test_newly_opened_page_shows_past_faults(opened: Watched, running: RunningEnsemble) -> None:
     """A new page shows a past partition and pause just like a page that was open at the time."""
     page = opened.page
@@ -205,18 +207,21 @@ HEAD = encode(RecordingHead(recording=1, kind="live", title="<b>bold</b>", membe
 
 @pytest.mark.parametrize(
     "data",
-    [
-        b"",
-        b"\xc1",
-        encode({"recording": 2, "members": []}),
-        encode({"recording": 1, "members": [None]}),
-        HEAD + b"\xc1",
-        HEAD + encode([1, {"frame": "event"}]),
-        HEAD + encode([1, None]),
-        HEAD + encode("text"),
-        HEAD + encode([1, {"frame": "sample", "wall_ms": "now"}]),
-        HEAD[:-3],
-    ],
+    sample(
+        [
+            b"",
+            b"\xc1",
+            encode({"recording": 2, "members": []}),
+            encode({"recording": 1, "members": [None]}),
+            HEAD + b"\xc1",
+            HEAD + encode([1, {"frame": "event"}]),
+            HEAD + encode([1, None]),
+            HEAD + encode("text"),
+            HEAD + encode([1, {"frame": "sample", "wall_ms": "now"}]),
+            HEAD[:-3],
+        ],
+        long=3,
+    ),
 )
 def test_invalid_recording_keeps_live_view(opened: Watched, tmp_path: Path, data: bytes) -> None:
     (tmp_path / "wrong.rec").write_bytes(data)

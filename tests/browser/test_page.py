@@ -13,6 +13,7 @@ import pytest
 from playwright.sync_api import WebSocketRoute, expect
 
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Started, Watched
+from tests.kit.samples import sample
 from trioquorum.admin.feed import EventFrame, decode_frames
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
@@ -53,7 +54,7 @@ def test_keyboard_navigation_and_control_labels(opened: Watched) -> None:
     assert unnamed == []
 
 
-@pytest.mark.parametrize("width", [360, 1280])
+@pytest.mark.parametrize("width", sample([360, 1280], long=[360]))
 def test_no_horizontal_overflow(opened: Watched, width: int) -> None:
     opened.page.set_viewport_size({"width": width, "height": 780})
     for tab in ("election", "charts", "tree", "tasks", "events"):
@@ -61,7 +62,7 @@ def test_no_horizontal_overflow(opened: Watched, width: int) -> None:
         assert opened.page.evaluate("document.documentElement.scrollWidth") <= width, tab
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("scheme", sample(["light", "dark"], long=["dark"]))
 def test_theme_follows_preference_and_can_be_toggled(blank: Watched, running: RunningEnsemble, scheme: str) -> None:
     blank.page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
     blank.page.goto(running.url)
@@ -87,6 +88,7 @@ def test_election_is_shown_after_leader_is_killed(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
 
 
+@pytest.mark.nightly
 def test_election_is_shown_after_leader_process_crash(tmp_path: Path, blank: Watched) -> None:
     """The process is killed directly, not through the ensemble's controls."""
     page = blank.page
@@ -169,6 +171,7 @@ def test_timeline_scrubbing_and_recording_playback(opened: Watched, running: Run
     page.wait_for_selector(f'.peer[data-peer="{new}"].role-leading')
 
 
+@pytest.mark.nightly
 def test_simulation_recording_opens(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
     command = [sys.executable, "-m", "trioquorum", "simulate", "--seed", "7", "--record", str(tmp_path / "seven.rec")]
@@ -181,6 +184,7 @@ def test_simulation_recording_opens(opened: Watched, tmp_path: Path) -> None:
     expect(page.locator(".log tbody tr").first).to_be_visible()
 
 
+@pytest.mark.nightly
 def test_invalid_recording_shows_error(opened: Watched, tmp_path: Path) -> None:
     (tmp_path / "wrong.rec").write_bytes(b"\x93\x01\x02")
     opened.page.set_input_files("#recording", tmp_path / "wrong.rec")
@@ -321,6 +325,7 @@ def test_live_simulation_shows_leader_failover(simulated: Watched) -> None:
     expect(page.locator("#summary")).to_contain_text("3 of 3 peers serve")
 
 
+@pytest.mark.nightly
 def test_live_simulation_shows_pause_and_partition(simulated: Watched) -> None:
     page = simulated.page
     leader = simulated.leader()

@@ -10,6 +10,7 @@ from tests.browser.conftest import RunningEnsemble, Watched
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
 
+@pytest.mark.nightly
 def test_isolated_leader_is_not_shown_as_healthy(opened: Watched) -> None:
     """A button partitions the leader; the election of its successor can then be replayed."""
     page = opened.page

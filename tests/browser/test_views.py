@@ -46,9 +46,9 @@ def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
     return found
 
 
-def test_election_explanation_matches_cli(opened: Watched) -> None:
+def test_election_explanation_matches_cli(modules: Page) -> None:
     (theirs,) = group_elections(STORY)
-    (ours,) = in_the_page(opened.page, STORY)
+    (ours,) = in_the_page(modules, STORY)
     lead, *lines = explain(theirs)
     assert ours["summary"].lower().removesuffix(".") == lead
     assert ours["over"]
@@ -57,8 +57,8 @@ def test_election_explanation_matches_cli(opened: Watched) -> None:
     ]
 
 
-def test_election_is_grouped_by_round(opened: Watched) -> None:
-    (election,) = in_the_page(opened.page, STORY)
+def test_election_is_grouped_by_round(modules: Page) -> None:
+    (election,) = in_the_page(modules, STORY)
     (round_,) = election["rounds"]
     assert round_["round"] == 2
     assert round_["votes"] == [[1, [1, 2]], [2, [2]]]
@@ -71,7 +71,7 @@ def test_election_is_grouped_by_round(opened: Watched) -> None:
     assert sections == ["before", 2, "before", *[2] * 7, "after", "after", "after"]
 
 
-def test_repeated_notifications_collapse_until_vote_changes(opened: Watched) -> None:
+def test_repeated_notifications_collapse_until_vote_changes(modules: Page) -> None:
     old = hears(2, 2, outcome="ignored: older round")
     told = at(
         (0, 1, looks()),
@@ -82,13 +82,13 @@ def test_repeated_notifications_collapse_until_vote_changes(opened: Watched) -> 
         (5, 1, changes(2)),
         (6, 1, old),
     )
-    (election,) = in_the_page(opened.page, told)
+    (election,) = in_the_page(modules, told)
     heard = [step["times"] for step in election["steps"] if "older round" in step["text"]]
     assert heard == [2, 1]
     assert election["rounds"][0]["ignored"] == [["older round", 3]]
 
 
-def test_elections_are_separated_and_show_their_cause(opened: Watched) -> None:
+def test_elections_are_separated_and_show_their_cause(modules: Page) -> None:
     leads: list[tuple[int, int, Event]] = [
         (0, 1, looks()),
         (0, 2, looks()),
@@ -102,7 +102,7 @@ def test_elections_are_separated_and_show_their_cause(opened: Watched) -> None:
     again = [(ms + 500, peer, event) for ms, peer, event in leads]
     late = [(700 + 60, 3, StateChanged(old="starting", new="looking", reason="the peer starts"))]
     told = at(*leads, (490, 3, PeerStopped(peer=3)), *again, *late)
-    first, second = in_the_page(opened.page, told)
+    first, second = in_the_page(modules, told)
     assert second["steps"][0]["text"] == "has stopped gracefully"
     assert second["began_ms"] == 500
     assert first["lives"] == []
@@ -123,6 +123,7 @@ def said(page: Page) -> set[str]:
     return {f"{who}: {text.strip()}" for who, text in told}
 
 
+@pytest.mark.nightly
 def test_real_election_explanation_matches_cli(opened: Watched, running: RunningEnsemble) -> None:
     page = opened.page
     old = opened.leader()

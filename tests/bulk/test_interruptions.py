@@ -167,8 +167,12 @@ def _root_file(scene, tmp_path):
     scene.root_file.write_text("digest:root:secret")
 
 
+CASES = list(cases())
+IN_CI = {"get", "import", "quota", "page-delete", "page-export", "page-import", "page-place"}
+
+
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("case", sample(cases(), long=8))
+@pytest.mark.parametrize("case", sample(CASES, long=[case for case in CASES if case.id in IN_CI]))
 def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
     tree, transactions, succeeded, output = run_uninterrupted(scene, case)
     if case.name in KNOWN_BULK:

@@ -9,8 +9,9 @@ from uuid import uuid4
 
 import pytest
 
-from tests.client.servers import place
+from tests.client.servers import KINDS, place
 from tests.kit.launcher import wait_until
+from tests.kit.samples import sample
 
 __all__ = ["place"]
 
@@ -62,6 +63,7 @@ def terminal(place, tmp_path):
         terminal.tmux("kill-server")
 
 
+@pytest.mark.parametrize("place", sample(KINDS, long=["three"]), indirect=True)
 def test_znode_commands_in_real_terminal(terminal):
     terminal.type("trioquorum create / && trioquorum create /a \"$(printf 'x\\033[31my')\"")
     terminal.until("/a")

@@ -19,6 +19,7 @@ from tests.client.cells import BACKENDS, run_on, run_without_suspending
 from tests.client.test_lease import simulated
 from tests.client.test_runtime import SOON_S, abandoned_job, until
 from tests.kit.launcher import wait_until
+from tests.kit.samples import sample
 from trioquorum.client import SessionExpiredError, blocking, connect_tcp, lifecycle, recipes, record
 from trioquorum.runtime import workers
 
@@ -309,7 +310,7 @@ def test_a_session_that_is_not_renewed_says_why(server, path):
 @pytest.mark.slow
 @realtime
 @pytest.mark.parametrize("notices", ["lost", "check", "nothing"])
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", sample(BACKENDS, quick=["trio", "threads"], long=0))
 def test_a_reported_loss_frees_the_lock_although_the_holder_never_releases(backend, notices, zookeeper):
     """An outage ends the lease, but not the session. A holder that was never told may still rely on its znode."""
 

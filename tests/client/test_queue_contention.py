@@ -1,11 +1,11 @@
 """A consumer that is further from the server than its rival gets entries too, and in the queue's order."""
 
 from contextlib import asynccontextmanager
-from itertools import product
 
 import pytest
 import trio
 
+from tests.kit.samples import sample
 from trioquorum.client import TimedOut
 from trioquorum.client.recipes import Queue, queue_index
 from trioquorum.testing import open_ensemble
@@ -78,7 +78,8 @@ def test_slow_consumer_gets_the_first_unclaimed_entry(timeout):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_backlog")
-@pytest.mark.parametrize(("fault", "delays"), list(product(["cancel", "disconnect"], [0.5, 1.5, 2.5, 4.5])))
+@pytest.mark.parametrize("delays", sample([0.5, 1.5, 2.5, 4.5], long=[0.5, 2.5]))
+@pytest.mark.parametrize("fault", ["cancel", "disconnect"])
 def test_interrupted_attempt_leaves_no_claim_and_repeats_no_entry(fault, delays):
     async def main():
         async def take():

@@ -9,6 +9,7 @@ import trio
 from kazoo.client import KazooClient
 
 from tests.client.servers import backend, place, use
+from tests.kit.samples import sample
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import (
     Barrier,
@@ -63,7 +64,7 @@ async def strike(ensemble, random, until_s):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), long=[0]))
 def test_lock_is_exclusive_and_fencing_tokens_increase(seed):
     holders, tokens, most, ends = set(), [], [], set()
 

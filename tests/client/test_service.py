@@ -11,6 +11,7 @@ from anyio.abc import ByteStream, SocketAttribute, TaskGroup
 
 from tests.client.kit import BACKENDS
 from tests.client.service import Records, Service, ServiceInThreads
+from tests.kit.samples import sample
 from trioquorum.client import Client, blocking, connect, connect_tcp
 from trioquorum.client.connector import parse_hosts
 from trioquorum.client.recipes import Members
@@ -183,7 +184,7 @@ async def carry(source: ByteStream, target: ByteStream, both: TaskGroup) -> None
 @pytest.mark.realtime
 @pytest.mark.long
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("way", [*BACKENDS, "threads"])
+@pytest.mark.parametrize("way", sample([*BACKENDS, "threads"], long=["asyncio"]))
 def test_service_survives_faults_with_real_servers(way):
     async def main(zookeeper: ZooKeeper) -> None:
         cables = {name: [Cable(*server) for server in parse_hosts(zookeeper.hosts)] for name in NAMES}

@@ -156,7 +156,7 @@ def compare(file, theirs, options):
     }
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.realtime
 @pytest.mark.skipif(java_3_10_missing() is not None, reason=str(java_3_10_missing()))
 def test_generated_files_mean_the_same_or_are_refused(tmp_path, monkeypatch):

@@ -138,7 +138,7 @@ REGRESSIONS = (
     "2-keep0-add1-at-once-empty_one-none0-restarted",  # An emptied, unlisted voter is needed for the quorum.
 )
 DRAWN = draw(1500, seed=2)
-LONG = [*DRAWN[:10], *(each for each in all_cases() if str(each) in REGRESSIONS)]
+LONG = [*DRAWN[:5], *(each for each in all_cases() if str(each) in REGRESSIONS)]
 
 
 @pytest.mark.slow

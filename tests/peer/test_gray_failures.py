@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from tests.kit.samples import sample
 from trioquorum.client import connect
 from trioquorum.config.settings import Settings
 from trioquorum.errors import TrioquorumError
@@ -88,7 +89,7 @@ def nobody_hears_the_leader(network: MemoryNetwork, peers: int, leader: int) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("peers", [3, 5])
+@pytest.mark.parametrize("peers", sample([3, 5], long=[3]))
 @pytest.mark.parametrize("fault", [only_one_reaches_all, the_leader_hears_nobody, nobody_hears_the_leader])
 async def test_writes_continue_under_partial_partition(
     autojump_clock: MockClock, peers: int, fault: Callable[[MemoryNetwork, int, int], None]
@@ -186,7 +187,7 @@ async def test_unreached_report_ends_when_a_link_resumes_without_reconnecting(ti
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("down_s", [30 + ticks * TICK_S for ticks in range(21)])
+@pytest.mark.parametrize("down_s", sample([30 + ticks * TICK_S for ticks in range(21)], quick=7, long=0))
 async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, all_stats) -> None:
     """The report ends when the voter reconnects, at any point of the probe interval."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
@@ -242,7 +243,7 @@ async def set_apart(ensemble: MemoryEnsemble, network: MemoryNetwork, one: int, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("led", [False, True], ids=["followed", "led"])
-@pytest.mark.parametrize("writes", [5, 700])
+@pytest.mark.parametrize("writes", sample([5, 700], long=[700]))
 async def test_lagging_quorum_connected_peer_copies_history_and_leads(
     autojump_clock: MockClock, led: bool, writes: int
 ) -> None:
@@ -515,7 +516,7 @@ async def ordinary_load(hours: float) -> int:
     return len(terms)
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_leader_is_stable_under_normal_load() -> None:
     assert seeded.run(1, ordinary_load, 1.0) == 1
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from tests.kit.frame_client import Raw
 from tests.kit.raw_clients import connect_frame
+from tests.kit.samples import sample
 from trioquorum.config import Settings
 from trioquorum.errors import RequestFailed
 from trioquorum.peer.learner_master import LearnerHandler
@@ -50,7 +51,14 @@ async def deposable(voters, *, java=False):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("java", [False, True], ids=["native", "zookeeper-followers"])
-@pytest.mark.parametrize(("voters", "at"), [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")])
+@pytest.mark.parametrize(
+    ("voters", "at"),
+    sample(
+        [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")],
+        quick=[(3, "leader"), (3, "observer"), (5, "follower")],
+        long=0,
+    ),
+)
 async def test_sync_under_a_deposed_leader_never_returns_stale_data(autojump_clock, voters, at, java):
     async with (
         deposable(voters, java=java) as (ensemble, minority, depose),

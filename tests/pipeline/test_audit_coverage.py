@@ -7,6 +7,7 @@ import trio
 
 from tests.kit.frame_client import session, slow_disks
 from tests.kit.raw_clients import create, request
+from tests.kit.samples import sample
 from trioquorum.config import Settings
 from trioquorum.events import Audited
 from trioquorum.limits import Throttles
@@ -33,7 +34,7 @@ async def audited(**options):
 @pytest.mark.slow
 @pytest.mark.parametrize("throttled", [False, True])
 @pytest.mark.parametrize("fault", ["disconnect", "reconnect", "move", "close_session", "handover", "leader_crash"])
-@pytest.mark.parametrize("role", ["leader", "follower", "observer"])
+@pytest.mark.parametrize("role", sample(["leader", "follower", "observer"], quick=["leader", "follower"], long=0))
 async def test_each_committed_write_is_audited_once(role, fault, throttled, autojump_clock):
     throttles = Throttles(request_max=2, request_drop_stale=False) if throttled else None
     async with audited(throttles=throttles) as (ensemble, leader, records):

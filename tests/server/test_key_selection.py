@@ -117,7 +117,7 @@ def jdk(request, tmp_path_factory):
 
 
 @needs_jdk
-@pytest.mark.parametrize("jdk", sample(range(20), long=[0]), indirect=True)
+@pytest.mark.parametrize("jdk", sample(range(20), long=0), indirect=True)
 @pytest.mark.realtime
 def test_selection_matches_the_jdk_on_generated_stores(jdk):
     directory, stores, selections, names = jdk

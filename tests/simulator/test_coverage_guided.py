@@ -26,6 +26,7 @@ def test_only_plans_with_new_coverage_are_mutated() -> None:
     assert 20 < len(bred) < 50
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_mutated_plan_runs_deterministically() -> None:
     bred = child(DRAWN.plan(1), DRAWN.plan(2), random.Random(3))

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from tests.kit.samples import sample
 from trioquorum.errors import Code
 from trioquorum.events import MembershipChanged
 from trioquorum.invariants import InvariantViolation
@@ -20,7 +21,7 @@ CHOICE = Choice(workloads=("storm", "register"), safety_s=10.0)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [2, 9, 11])
+@pytest.mark.parametrize("seed", sample([2, 9, 11], long=[9]))
 def test_reconfig_workload_passes(seed: int) -> None:
     """All peers are members again at the end of the run."""
     plan = CHOICE.plan(seed)
@@ -36,7 +37,7 @@ def test_reconfig_workload_passes_with_single_peer() -> None:
     assert simulate(Choice(workloads=("storm",), safety_s=1.0, peers=1).plan(704)).failure is None
 
 
-@pytest.mark.long
+@pytest.mark.nightly
 def test_workload_covers_successful_and_rejected_reconfigs() -> None:
     """Some reconfigs succeed, and every reason for rejection occurs."""
     run = Run(Choice(workloads=("storm",), safety_s=60.0, peers=3, kinds=("break_links",)).plan(3), Trace())

@@ -24,7 +24,7 @@ KNOWN_BUGS: frozenset[str] = frozenset()
 
 EXPECTED_FAILURE = pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
 CASES = [
-    *sample([name for name in PLANS if name not in KNOWN_BUGS], quick=3, long=15),
+    *sample([name for name in PLANS if name not in KNOWN_BUGS], quick=3, long=3),
     *(pytest.param(name, marks=[pytest.mark.long, EXPECTED_FAILURE]) for name in sorted(KNOWN_BUGS)),
 ]
 

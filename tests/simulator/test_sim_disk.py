@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal
 from tests.storage.kit import Heard, content, create, creates, load
 from trioquorum.client import Client
@@ -528,7 +529,7 @@ async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_
 
 @pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sample(range(3), long=[0]))
 def test_power_loss_on_faulty_disks_loses_no_acknowledged_write(seed: int) -> None:
     counts = seeded.run(seed, power_cuts, seed)
     assert counts["append torn"] > 0

@@ -52,7 +52,7 @@ def simulated_by(python: str, seed: int, hash_seed: str, prelude: str = "") -> s
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, 7])
+@pytest.mark.parametrize("seed", sample([1, 7], long=[1]))
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     report = simulate(Choice(safety_s=4.0).plan(seed), hashed=True)
     here = f"{report.digest} {report.steps} {report.calls} {report.failure}\n"

@@ -45,7 +45,12 @@ async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: in
         assert outcomes.keys() <= allowed, file
 
 
-@pytest.mark.parametrize("name", sample(DIRECTORIES, quick=("three_logs", "packed_by_snappy", "zookeepers")))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        DIRECTORIES, quick=("three_logs", "packed_by_snappy", "zookeepers"), long=DIRECTORIES.keys() - {"two_snapshots"}
+    ),
+)
 async def test_every_truncation_is_detected_or_leaves_prefix(name: str) -> None:
     """Truncating the last log between two records gives an earlier valid log, which cannot be detected.
 

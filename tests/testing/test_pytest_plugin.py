@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.samples import sample
 from trioquorum.testing import ZooKeeper
 
 pytestmark = pytest.mark.realtime
@@ -185,7 +186,13 @@ exit(pytest.main(["-W", "error"], [AsForAnInstalledWheel()]))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("versions", ["pytest==6.2.5 pluggy==0.13.1 py attrs toml", "pytest==7.2.1 pluggy==1.0.0"])
+@pytest.mark.parametrize(
+    "versions",
+    sample(
+        ["pytest==6.2.5 pluggy==0.13.1 py attrs toml", "pytest==7.2.1 pluggy==1.0.0"],
+        long=["pytest==6.2.5 pluggy==0.13.1 py attrs toml"],
+    ),
+)
 def test_plugin_supports_old_pytest_versions(tmp_path: Path, versions: str, monkeypatch) -> None:
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--no-deps", "--target", tmp_path / "old"]
     subprocess.run([*install, *versions.split()], check=True)

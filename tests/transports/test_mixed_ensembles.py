@@ -9,6 +9,7 @@ import trustme
 
 from tests.kit.launcher import four_letter, wait_until
 from tests.kit.processes import Ensemble
+from tests.kit.samples import sample
 from trioquorum.errors import ConfigError
 from trioquorum.peer.websocket_auth import LinkSecurity, configure_transports
 
@@ -52,7 +53,11 @@ OPTIONS: list[str] = []
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("by_websocket", [(1,), (3,), (1, 3)], ids=str)
+@pytest.mark.parametrize(
+    "by_websocket",
+    [pytest.param((1,), marks=pytest.mark.nightly), pytest.param((3,), marks=pytest.mark.nightly), (1, 3)],
+    ids=str,
+)
 def test_ensemble_with_tcp_and_websocket_peers(tmp_path: Path, by_websocket: tuple[int, ...]) -> None:
     with Ensemble(tmp_path) as ensemble:
         reached_by(ensemble, **{f"peer{peer}": "ws" for peer in by_websocket})
@@ -107,7 +112,7 @@ def test_peers_authenticate_by_token_and_certificate(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("scheme", ["ws", "wss"])
+@pytest.mark.parametrize("scheme", sample(["ws", "wss"], long=["wss"]))
 def test_peer_with_wrong_credentials_cannot_join(tmp_path: Path, scheme: str) -> None:
     stranger = tmp_path / "stranger"
     stranger.mkdir()

@@ -14,6 +14,7 @@ from tests.kit.killable_client import DoomedClient
 from tests.kit.launcher import Zookeeper, four_letter, free_ports, mode, wait_until
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of
+from tests.kit.samples import sample
 from tests.tools.backup.kit import replayed, told
 from trioquorum.tools.backup import archive
 from trioquorum.tools.backup.directory import load_directory
@@ -106,7 +107,7 @@ def old(fresh: Ensemble) -> Ensemble:
     return fresh
 
 
-@pytest.mark.parametrize("peers", [1, 5])
+@pytest.mark.parametrize("peers", sample([1, 5], long=[5]))
 def test_restored_ensemble_resumes_from_backup(old: Ensemble, peers: int, tmp_path: Path) -> None:
     faithful = old.client(timeout_s=6.0)
     faithful.create("/mine", b"", ephemeral=True)

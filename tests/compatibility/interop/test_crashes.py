@@ -100,6 +100,7 @@ def test_graceful_restart_under_load(fresh: Ensemble) -> None:
     check_all(fresh, load)
 
 
+@pytest.mark.nightly
 def test_leader_failover_over_websocket(tmp_path: Path) -> None:
     with Ensemble(tmp_path, observers=1, scheme="ws").start() as ensemble:
         ensemble.wait_serving()

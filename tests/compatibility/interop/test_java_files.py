@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -258,6 +259,7 @@ def snapshots_of(data_dir: Path) -> int:
     return len(list((data_dir / "version-2").glob("snapshot.*")))
 
 
+@pytest.mark.nightly
 def test_java_loads_files_of_peers_killed_under_load(tmp_path: Path) -> None:
     with Ensemble(tmp_path, extra="[limits]\nsnap_count = 150").start() as ensemble:
         ensemble.wait_serving()
@@ -281,6 +283,7 @@ def newest_log(ensemble: Ensemble, i: int) -> Path:
     return max((ensemble.data_dir(i) / "version-2").glob("log.*"), key=lambda file: int(file.name.split(".")[1], 16))
 
 
+@pytest.mark.nightly
 def test_java_loads_files_after_snap_sync(tmp_path: Path) -> None:
     with Ensemble(tmp_path).start() as ensemble:
         ensemble.wait_serving()
@@ -353,8 +356,9 @@ METHOD = "snapshot.compression.method"
 OFTEN_SNAPSHOTS = [*CONFIG, "snapCount=40"]
 
 
-@pytest.mark.parametrize("kind", ["ours", "java"])
-@pytest.mark.parametrize("method", ["gz", "snappy"])
+@pytest.mark.parametrize(
+    ("method", "kind"), sample(product(["gz", "snappy"], ["ours", "java"]), long=[("gz", "java"), ("snappy", "ours")])
+)
 def test_compressed_snapshots_are_interchangeable(kind: Kind, method: str, tmp_path: Path) -> None:
     properties = PROPERTIES | {f"zookeeper.{METHOD}": method}
     (port,) = free_ports(1)
@@ -569,6 +573,7 @@ class Voters:
             self.servers.pop().stop()
 
 
+@pytest.mark.nightly
 def test_ensemble_data_dirs_alternate_between_implementations(tmp_path: Path) -> None:
     voters = Voters(tmp_path)
     session, before, epochs = None, None, []

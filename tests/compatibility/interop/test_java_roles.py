@@ -11,6 +11,7 @@ from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumEr
 from tests.kit.launcher import Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
 from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
+from tests.kit.samples import sample
 from trioquorum.wire.records import Op
 
 pytestmark = [
@@ -60,7 +61,7 @@ def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:
         client.close()
 
 
-@pytest.mark.parametrize(("voters", "observer"), [("java", "ours"), ("ours", "java")])
+@pytest.mark.parametrize(("voters", "observer"), sample([("java", "ours"), ("ours", "java")], long=[("ours", "java")]))
 def test_observer_of_other_implementation(tmp_path: Path, voters: Kind, observer: Kind) -> None:
     with MixedEnsemble(tmp_path, {1: voters, 2: voters, 3: observer}, observers=[3]) as ensemble:
         ensemble.start(1, 2).wait_serving()
@@ -77,7 +78,7 @@ def test_observer_of_other_implementation(tmp_path: Path, voters: Kind, observer
 
 
 @pytest.mark.skipif((package_version() or "").startswith("3.5."), reason="ZooKeeper has observer masters since 3.6")
-@pytest.mark.parametrize(("voters", "observer"), [("java", "ours"), ("ours", "java")])
+@pytest.mark.parametrize(("voters", "observer"), sample([("java", "ours"), ("ours", "java")], long=[("java", "ours")]))
 def test_observer_master_serves_other_implementation(tmp_path: Path, voters: Kind, observer: Kind) -> None:
     (port,) = free_ports(1)
     own = [f"observerMasterPort={port}"]

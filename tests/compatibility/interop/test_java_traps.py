@@ -16,6 +16,7 @@ from tests.kit.certificates import peer_sasl, peer_tls
 from tests.kit.launcher import Kind, free_ports, java_missing, package_version, wait_until
 from tests.kit.load import Load
 from tests.kit.mixed import MixedEnsemble
+from tests.kit.samples import sample
 
 pytestmark = [
     pytest.mark.realtime,
@@ -190,7 +191,7 @@ def test_local_session_of_java_follower_is_upgraded(tmp_path: Path) -> None:
 # ----------------------------------------------------------------------------------------------------------------------
 # What a server that was away gets from a leader of the other kind: a snapshot, what just waits, or the end cut off.
 
-KINDS = pytest.mark.parametrize(("others", "kind"), [("java", "ours"), ("ours", "java")])
+KINDS = [("java", "ours"), ("ours", "java")]
 
 
 def assert_equal(ensemble: MixedEnsemble) -> None:
@@ -199,7 +200,7 @@ def assert_equal(ensemble: MixedEnsemble) -> None:
     assert all(tree == first for tree in others)
 
 
-@KINDS
+@pytest.mark.parametrize(("others", "kind"), sample(KINDS, long=[("ours", "java")]))
 def test_large_snapshot_sync_between_implementations(tmp_path: Path, others: Kind, kind: Kind) -> None:
     """The snapshot is larger than one read or frame, and contains a session that must survive."""
     lines = ["snapshotSizeFactor=-1", "snapCount=1000"]
@@ -221,7 +222,7 @@ def test_large_snapshot_sync_between_implementations(tmp_path: Path, others: Kin
         client.close()
 
 
-@KINDS
+@pytest.mark.parametrize(("others", "kind"), KINDS)
 def test_pending_writes_commit_when_joining_server_restores_quorum(tmp_path: Path, others: Kind, kind: Kind) -> None:
     """The only follower still votes, but its disk is stalled."""
     orders = tmp_path / "orders"
@@ -244,7 +245,11 @@ def test_pending_writes_commit_when_joining_server_restores_quorum(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("others", "kind", "mode"), [("java", "ours", "TRUNC"), ("java", "ours", "SNAP"), ("ours", "java", "")]
+    ("others", "kind", "mode"),
+    sample(
+        [("java", "ours", "TRUNC"), ("java", "ours", "SNAP"), ("ours", "java", "")],
+        long=[("java", "ours", "TRUNC"), ("ours", "java", "")],
+    ),
 )
 def test_uncommitted_tail_is_discarded(tmp_path: Path, others: Kind, kind: Kind, mode: str) -> None:
     """A leader logs a write that it can no longer commit, and dies; the others continue without the write.
@@ -334,6 +339,7 @@ def test_peer_with_one_dead_address_follows_and_leads(tmp_path: Path) -> None:
 # A short run of ``java_kills``.
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(500)
 def test_no_write_lost_across_kills_and_implementation_swaps(tmp_path: Path) -> None:
     assert play(tmp_path, 3, random.Random(1)) >= 3

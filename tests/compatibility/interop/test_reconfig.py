@@ -117,6 +117,7 @@ def names(client: KazooClient) -> set[str]:
     return {f"/{name}" for name in client.get_children("/")}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_rolling_resize_from_three_to_five_and_back(tmp_path: Path) -> None:

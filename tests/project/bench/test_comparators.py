@@ -19,6 +19,7 @@ from bench.loads import Ensemble
 from bench.results import Lines
 from bench.servers import HOST
 from bench.workload import Workload
+from tests.kit.samples import sample
 from tests.project.bench.etcd_kit import Fields, decode, encode, fake_etcd
 
 pytestmark = pytest.mark.realtime
@@ -171,7 +172,7 @@ needs_floor = pytest.mark.skipif(floor.why_missing() is not None, reason=str(flo
 
 
 @needs_floor
-@pytest.mark.parametrize("peers", [1, 3])
+@pytest.mark.parametrize("peers", sample([1, 3], long=[3]))
 @pytest.mark.parametrize("mix", ["set", "create"])
 def test_floor_benchmark_runs(tmp_path: Path, peers: int, mix: str) -> None:
     with floor.Floor(tmp_path / "floor", peers) as servers:

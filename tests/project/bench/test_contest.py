@@ -228,6 +228,7 @@ def test_unsupported_workloads_are_skipped() -> None:
     ]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @needs_compiler
 def test_missing_comparator_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

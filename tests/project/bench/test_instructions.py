@@ -35,7 +35,7 @@ def test_cachegrind_counts_are_summed_by_function() -> None:
 
 
 @needs_valgrind
-@pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 def test_count_is_repeatable_and_excludes_start_and_warm_up() -> None:
     whole = record("get-1", 1)

@@ -39,7 +39,7 @@ def test_every_reachable_state_is_safe_and_live(name):
     assert result.states >= STATE_COUNTS[name] / 2, "update state_counts.toml"
 
 
-@pytest.mark.parametrize("name", sample(SAFEGUARDS, long=10))
+@pytest.mark.parametrize("name", sample(SAFEGUARDS, long=5))
 def test_the_search_finds_a_removed_safeguard(name, monkeypatch, tmp_path):
     safeguard = SAFEGUARDS[name]
     safeguard.remove(monkeypatch)

@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal, events_of
 from tests.tools.backup.kit import replayed, told
 from trioquorum.client import Client
@@ -59,7 +60,7 @@ async def disturb(client: Client, ensemble: MemoryEnsemble, stop: trio.Event) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sample(range(3), quick=[0], long=0))
 async def test_backup_is_consistent_under_concurrent_writes(seed: int, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, limits=SMALL_CHUNKS, seed=seed, flush_latency_s=0.005) as ensemble:

@@ -79,6 +79,7 @@ def test_term_of_a_designated_leader_begins_after_the_history_that_it_sent() -> 
     assert 0x100000006 not in Terms(peers)
 
 
+@pytest.mark.nightly
 @pytest.mark.namespaces
 @pytest.mark.slow
 @pytest.mark.usefixtures("_namespaces")
