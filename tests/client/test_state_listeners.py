@@ -115,3 +115,26 @@ def test_failed_start_reports_closed():
     with pytest.raises(ConnectFailed):
         client.start()
     assert states.get(timeout=SOON_S) is client.state is State.CLOSED
+
+
+@pytest.mark.realtime
+def test_close_waits_for_the_listener_to_receive_closed(server):
+    """Otherwise a program that exits after ``close`` would end the listener's daemon thread first."""
+    states = []
+
+    def on_state(state):
+        time.sleep(0.05)
+        states.append(state)
+
+    with blocking.Client(server.hosts, on_state=on_state):
+        pass
+    assert states == [State.CONNECTED, State.CLOSED]
+
+
+@pytest.mark.realtime
+def test_close_returns_although_a_listener_is_blocked(server):
+    closed, outcomes = threading.Event(), queue.SimpleQueue()
+    with blocking.Client(server.hosts, on_state=lambda state: outcomes.put(closed.wait(SOON_S))):
+        pass
+    closed.set()
+    assert outcomes.get(timeout=SOON_S)

@@ -53,7 +53,7 @@ CALLBACKS_PENDING_MAX: Final = 100_000
 """Callbacks that may wait for a slow one; further events are dropped and logged, so that memory stays bounded."""
 
 CLOSE_GRACE_S: Final = 1.0
-"""How long ``close`` waits for the ``with`` blocks of other threads, and for anything before it logs that it waits."""
+"""How long ``close`` waits for other threads' ``with`` blocks, for listeners, and before it logs that it waits."""
 
 CLOSE_POLL_S: Final = 0.1
 
@@ -278,8 +278,7 @@ class ClientThread:
             return
         deadline = elapsed_s() + timeout_s
         try:
-            if self._ended.wait(0 if self._interrupted and self.blocks else CLOSE_GRACE_S):
-                return
+            self._ended.wait(0 if self._interrupted and self.blocks else CLOSE_GRACE_S)
             announced = False
             while not self._ended.wait(CLOSE_POLL_S):
                 blocks = [block for block in tuple(self.blocks) if block.active]
@@ -290,6 +289,7 @@ class ClientThread:
                 if blocks and not announced:
                     announced = True
                     self._announce_wait()
+            self.listeners.wait_until_stopped(CLOSE_GRACE_S)  # The program may exit next, which ends daemon threads.
         except BaseException:
             self._interrupted = True
             raise
@@ -445,13 +445,14 @@ class _CallbackThread:
     """Calls the program's callbacks, such as watchers, one after another in a separate thread."""
 
     def __init__(self, name: str, ready: Latch) -> None:
-        self._name = name
+        self._thread = threading.Thread(target=self._call_all, name=name, daemon=True)
         self._ready = ready
+        self._stopped = Latch()
         self._pending: queue.SimpleQueue[tuple[Callable[..., object], tuple[object, ...]] | None] = queue.SimpleQueue()
         self._overflowing = False
 
     def start(self) -> None:
-        threading.Thread(target=self._call_all, name=self._name, daemon=True).start()
+        self._thread.start()
 
     def _call_all(self) -> None:
         self._ready.wait()
@@ -462,6 +463,7 @@ class _CallbackThread:
             except (SystemExit, KeyboardInterrupt):  # It would end only this thread, and silently
                 LOGGER.exception("callback %r cannot exit the program from the callback thread", callback[0])
             del callback
+        self._stopped.set()
 
     def wrap(self, function: Callable[..., object]) -> _Callback:
         require_sync(function, "a callback")
@@ -479,6 +481,11 @@ class _CallbackThread:
     def stop(self) -> None:
         """End the thread after the pending callbacks, without waiting for it."""
         self._pending.put(None)
+
+    def wait_until_stopped(self, timeout_s: float) -> None:
+        """Wait for the callbacks that were pending at ``stop``, unless one of them is the caller."""
+        if threading.current_thread() is not self._thread:
+            self._stopped.wait(timeout_s)
 
 
 @dataclass(frozen=True)
