@@ -1,5 +1,6 @@
 """The transport interface: lookup by scheme, and the example in its documentation."""
 
+import re
 from textwrap import dedent
 from typing import Any
 
@@ -36,7 +37,7 @@ FRAME_BYTES_MAX = 1000
 @pytest.mark.realtime
 async def test_docstring_example_transport_works() -> None:
     assert transport.__doc__ is not None
-    shown = transport.__doc__.partition("::\n")[2].partition("\nRegister it")[0]
+    shown = re.search(r"::\n((?:\n|    .*\n)+)", transport.__doc__)[1]
     made: dict[str, Any] = dict(vars(transport))
     exec(dedent(shown), made)  # noqa: S102
     tunnels = made["Tunnels"]()
