@@ -23,7 +23,8 @@ expect.set_options(timeout=WITHIN_MS)
 
 STATIC = Path(__file__).parents[2] / "trioquorum" / "admin" / "static"
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium") or shutil.which("chromium-browser")
+"""The headless shell is preferred, because the tests then take a third less CPU time."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
