@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 import trio
 
-from tests.simulator.mutants.mutant import mutant, real_truncations_only
+from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_only
 from trioquorum.storage import snapshot_files
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.txn_log import TxnLog
@@ -99,6 +99,7 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     "history and currentEpoch first",
     "the log first, then ACK",
     "a learner applies only commits",
+    DIGESTS,
     seeds=40,
     pause_s=1.0,  # A log file is begun once a second at most: it should hold few transactions.
     kinds=("overtaken", "overtaken", "void_promise"),
