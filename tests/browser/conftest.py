@@ -181,9 +181,9 @@ def opened(blank: Watched, running: RunningEnsemble) -> Iterator[Watched]:
     assert blank.problems == []
 
 
-@pytest.fixture
-def modules(blank: Watched) -> Page:
-    """Return a page that can import the web page's JavaScript modules without a server."""
+@pytest.fixture(scope="module")
+def serverless(browser: Browser) -> Iterator[Page]:
+    """Yield a tab that loads files from disk. A module's tests share it, because each new tab starts a process."""
 
     def file(route: Route) -> None:
         path = urlsplit(route.request.url).path
@@ -192,6 +192,13 @@ def modules(blank: Watched) -> Page:
         else:
             route.fulfill(path=STATIC / path.removeprefix("/"), content_type="text/javascript")
 
-    blank.page.route("**/*", file)
-    blank.page.goto("http://modules.test/")
-    return blank.page
+    with browser.new_page() as page:
+        page.route("**/*", file)
+        yield page
+
+
+@pytest.fixture
+def modules(serverless: Page) -> Page:
+    """Return a freshly loaded page that can import the web page's JavaScript modules without a server."""
+    serverless.goto("http://modules.test/")
+    return serverless
