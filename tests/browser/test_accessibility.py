@@ -4,6 +4,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -65,7 +66,7 @@ SMALL = """() => [...document.querySelectorAll("button, select, summary, input, 
     .map(([it, { width, height }]) => `${it.outerHTML.slice(0, 90)} ${width.toFixed()} x ${height.toFixed()}`)"""
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
+@pytest.mark.parametrize("theme", sample(["light", "dark"], long=["dark"]))
 def test_text_contrast_meets_wcag_aa(opened: Watched, theme: str) -> None:
     page = opened.page
     page.emulate_media(color_scheme=theme)  # type: ignore[arg-type]

@@ -85,7 +85,10 @@ def test_path_autocomplete_and_search(tree: Watched) -> None:
     expect(page.locator(".znode .problem")).to_contain_text("never existed")
 
 
-@pytest.mark.parametrize(("name", "seen"), [(LONG, LONG), (MARKUP, MARKUP), (RTL, RTL.replace("\u202e", "⟨202e⟩"))])
+@pytest.mark.parametrize(
+    ("name", "seen"),
+    [(LONG, LONG), pytest.param(MARKUP, MARKUP, marks=pytest.mark.nightly), (RTL, RTL.replace("\u202e", "⟨202e⟩"))],
+)
 def test_unusual_names_fit_on_one_line(tree: Watched, name: str, seen: str) -> None:
     label = tree.page.locator(".znodes .label", has=tree.page.locator(".name", has_text=seen))
     label.click()

@@ -91,6 +91,7 @@ def shown(opened: Watched) -> list[str]:
     return [opened.role(peer) for peer in (1, 2, 3)]
 
 
+@pytest.mark.nightly
 def test_last_election_replays_in_slow_motion(opened: Watched) -> None:
     page = opened.page
     old = opened.leader()
@@ -220,7 +221,7 @@ HEAD = encode(RecordingHead(recording=1, kind="live", title="<b>bold</b>", membe
             HEAD + encode([1, {"frame": "sample", "wall_ms": "now"}]),
             HEAD[:-3],
         ],
-        long=3,
+        long=1,
     ),
 )
 def test_invalid_recording_keeps_live_view(opened: Watched, tmp_path: Path, data: bytes) -> None:

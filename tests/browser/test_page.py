@@ -343,6 +343,7 @@ def test_live_simulation_shows_pause_and_partition(simulated: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
 
 
+@pytest.mark.nightly
 def test_live_simulation_generates_writes(simulated: Watched) -> None:
     shown = simulated.page.locator(f'.peer[data-peer="{simulated.leader()}"] .zxid')
     expect(shown).to_have_text(re.compile(r"zxid 0x1[0-9a-f]{8}"))

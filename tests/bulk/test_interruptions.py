@@ -168,7 +168,7 @@ def _root_file(scene, tmp_path):
 
 
 CASES = list(cases())
-IN_CI = {"get", "import", "quota", "page-delete", "page-export", "page-import", "page-place"}
+IN_CI = {"get", "import", "quota", "page-delete", "page-export", "page-place"}
 
 
 @pytest.mark.timeout(180)

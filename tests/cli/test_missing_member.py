@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from tests.kit.launcher import four_letter, free_ports, mode, wait_until
 from tests.kit.processes import Ensemble
+from tests.kit.samples import sample
 from trioquorum.cli import app
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -57,7 +58,7 @@ def test_every_command_with_an_ensemble_option_is_covered():
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize("fault", ["stopped", "silent", "refusing"])
+@pytest.mark.parametrize("fault", sample(["stopped", "silent", "refusing"], long=["stopped", "refusing"]))
 def test_missing_member_is_named(fault, tmp_path):
     with Ensemble(tmp_path, tick_time_ms=500) as ensemble:
         start(ensemble, *ensemble.ids)

@@ -16,6 +16,7 @@ def run(*words):
     return CliRunner().invoke(app, list(map(str, words)))
 
 
+@pytest.mark.nightly
 def test_a_lost_write_and_a_gap_are_never_taken_for_the_past(tmp_path):
     with Administered(tmp_path) as ensemble:
         ensemble.config.write_text(ensemble.config.read_text() + "\n[limits]\ncommitted_log_txns_max = 10\n")

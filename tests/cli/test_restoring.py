@@ -10,6 +10,7 @@ from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from typer.testing import CliRunner
 
+from tests.kit.samples import sample
 from trioquorum import Server
 from trioquorum.bulk import undo
 from trioquorum.cli import app, znodes
@@ -67,7 +68,7 @@ def remember(request, scene):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recreated", [False, True])
-@pytest.mark.parametrize("left", [0, 4, 10])
+@pytest.mark.parametrize("left", sample([0, 4, 10], quick=[4], long=0))
 def test_a_queue_continues_after_its_restored_jobs(scene, remember, left, recreated):
     queue = scene.client.Queue(remember.top)
     for number in range(10):

@@ -5,7 +5,8 @@ import json
 import pytest
 from typer.testing import CliRunner, Result
 
-from tests.client.servers import place
+from tests.client.servers import KINDS, place
+from tests.kit.samples import sample
 from trioquorum import cli
 from trioquorum.cli import znodes
 from trioquorum.testing import ZooKeeper
@@ -91,7 +92,7 @@ def test_create_list_and_delete_tree(ask):
     ],
     ids=str,
 )
-@pytest.mark.long
+@pytest.mark.parametrize("place", sample(KINDS, long=["one"]), indirect=True)
 def test_errors_have_message_and_exit_code(ask, words, code, said):
     assert ask("create", "/a").exit_code == ask("create", "/fixed").exit_code == 0
     assert ask("acl", "/fixed", "world:anyone:r").exit_code == 0

@@ -24,7 +24,7 @@ def test_recipe_invariants_hold_under_faults(name):
     play(0, SCENES[name])
 
 
-@pytest.mark.parametrize(("name", "seed"), sample(product(SCENES, range(1, SEEDS)), long=2))
+@pytest.mark.parametrize(("name", "seed"), sample(product(SCENES, range(1, SEEDS)), long=1))
 def test_recipe_invariants_hold_across_seeds(name, seed):
     play(seed, SCENES[name])
 

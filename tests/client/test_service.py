@@ -84,6 +84,7 @@ class Threads(ServiceInThreads):
 
 @pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_service_survives_faults_in_simulation():
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=Settings(tick_time_ms=100)) as ensemble:

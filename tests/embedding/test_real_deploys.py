@@ -129,6 +129,7 @@ def previous(tmp_path_factory):
     return directory
 
 
+@pytest.mark.nightly
 def test_grow_from_one_to_three_and_shrink_to_another_one(service):
     service.roll([0], [0])
     service.roll([2, 1, 0], [0, 1, 2])

@@ -242,7 +242,7 @@ async def set_apart(ensemble: MemoryEnsemble, network: MemoryNetwork, one: int, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("led", [False, True], ids=["followed", "led"])
+@pytest.mark.parametrize("led", sample([False, True], long=[True]), ids=["followed", "led"])
 @pytest.mark.parametrize("writes", sample([5, 700], long=[700]))
 async def test_lagging_quorum_connected_peer_copies_history_and_leads(
     autojump_clock: MockClock, led: bool, writes: int
@@ -350,7 +350,7 @@ async def storm(seed: int, steps: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", sample([1, 2], quick=[1], long=0))
 async def test_random_partial_partitions_lose_no_writes(autojump_clock: MockClock, seed: int) -> None:
     assert await storm(seed, 12) >= 0
 
@@ -373,7 +373,7 @@ def events_of(ensemble: MemoryEnsemble, kind: type[Event]) -> list[tuple[int, Ev
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("peers", "tick_ms"), [(3, 500), (5, 500), (3, 2000)])
+@pytest.mark.parametrize(("peers", "tick_ms"), sample([(3, 500), (5, 500), (3, 2000)], long=[(3, 500)]))
 def test_repeatedly_stalling_leader_hands_over(peers: int, tick_ms: int) -> None:
     async def main() -> None:
         settings = Settings(tick_time_ms=tick_ms)
@@ -439,7 +439,11 @@ def test_rare_stalls_do_not_trigger_handover() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slow", [(3,), (2, 3), (1, 2, 3), (1,)], ids=["leader", "two", "all", "follower"])
+@pytest.mark.parametrize(
+    "slow",
+    [(3,), pytest.param((2, 3), marks=pytest.mark.nightly), (1, 2, 3), pytest.param((1,), marks=pytest.mark.nightly)],
+    ids=["leader", "two", "all", "follower"],
+)
 async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockClock, slow: tuple[int, ...]) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS, flush_latency_s=0.002) as ensemble:
         assert await ensemble.wait_serving() == 3
@@ -453,7 +457,7 @@ async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockCl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["disk", "links"])
-@pytest.mark.parametrize("weights", [(1, 1, 0, 1), (3, 0, 0, 1)], ids=str)
+@pytest.mark.parametrize("weights", [(1, 1, 0, 1), pytest.param((3, 0, 0, 1), marks=pytest.mark.nightly)], ids=str)
 async def test_slow_leader_skips_successors_of_weight_zero(autojump_clock, weights, cause):
     network = MemoryNetwork()
     async with open_ensemble(network, peers=4, settings=SETTINGS, groups=(1, 1, 1, 1), weights=weights) as ensemble:

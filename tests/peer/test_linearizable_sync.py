@@ -55,7 +55,7 @@ async def deposable(voters, *, java=False):
     ("voters", "at"),
     sample(
         [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")],
-        quick=[(3, "leader"), (3, "observer"), (5, "follower")],
+        quick=[(3, "leader"), (3, "observer")],
         long=0,
     ),
 )

@@ -34,7 +34,7 @@ async def audited(**options):
 @pytest.mark.slow
 @pytest.mark.parametrize("throttled", [False, True])
 @pytest.mark.parametrize("fault", ["disconnect", "reconnect", "move", "close_session", "handover", "leader_crash"])
-@pytest.mark.parametrize("role", sample(["leader", "follower", "observer"], quick=["leader", "follower"], long=0))
+@pytest.mark.parametrize("role", sample(["leader", "follower", "observer"], quick=["follower"], long=0))
 async def test_each_committed_write_is_audited_once(role, fault, throttled, autojump_clock):
     throttles = Throttles(request_max=2, request_drop_stale=False) if throttled else None
     async with audited(throttles=throttles) as (ensemble, leader, records):

@@ -64,7 +64,7 @@ def test_mutant_can_still_be_planted(mutant: Mutant, monkeypatch: pytest.MonkeyP
     assert count_patches(mutant.plant, monkeypatch) > 0
 
 
-@pytest.mark.parametrize("mutant", sample(MUTANTS[::SOUND], long=3), ids=NAMES[::SOUND])
+@pytest.mark.parametrize("mutant", sample(MUTANTS[::SOUND], long=1), ids=NAMES[::SOUND])
 def test_unmutated_run_passes(mutant: Mutant) -> None:
     report = hunt(mutant, 1)
     assert report is None, report.failure

@@ -159,6 +159,7 @@ def test_check_that_does_not_return_fails(run, failure):
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
     planter = Planter({file: (ROOT / file).read_bytes()})

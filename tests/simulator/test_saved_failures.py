@@ -23,8 +23,14 @@ KNOWN_BUGS: frozenset[str] = frozenset()
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 EXPECTED_FAILURE = pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
+IN_CI = [
+    "an_observer_back_from_an_epoch_without_transactions",
+    "role-ends-during-snap",
+    "the_only_voter_was_wiped",
+    "two_leaders_promised_one_epoch_by_two_configurations",
+]
 CASES = [
-    *sample([name for name in PLANS if name not in KNOWN_BUGS], quick=3, long=3),
+    *sample([name for name in PLANS if name not in KNOWN_BUGS], long=IN_CI),
     *(pytest.param(name, marks=[pytest.mark.long, EXPECTED_FAILURE]) for name in sorted(KNOWN_BUGS)),
 ]
 

@@ -105,14 +105,14 @@ async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
-@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
+@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=0))
 async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
-@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
+@pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=0))
 async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: int, autojump_clock: MockClock) -> None:
     await _end_at(victim, moment, power_off=True)
 

@@ -30,7 +30,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sample(NAMES, quick=QUICK[1::4], long=2))
+@pytest.mark.parametrize("name", sample(NAMES, quick=["ephemerals", "holding", "rush"], long=["quotas"]))
 def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)
     states = [it.state for record in history.sessions for it in record.seen if isinstance(it, StateChange)]

@@ -48,7 +48,9 @@ async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: in
 @pytest.mark.parametrize(
     "name",
     sample(
-        DIRECTORIES, quick=("three_logs", "packed_by_snappy", "zookeepers"), long=DIRECTORIES.keys() - {"two_snapshots"}
+        DIRECTORIES,
+        quick=("packed_by_snappy", "zookeepers"),
+        long=DIRECTORIES.keys() - {"two_snapshots", "three_logs", "snappy"},
     ),
 )
 async def test_every_truncation_is_detected_or_leaves_prefix(name: str) -> None:

@@ -45,6 +45,7 @@ def files(folder: Path) -> dict[str, bytes]:
     }
 
 
+@pytest.mark.nightly
 def test_backups_under_load_match_log(fresh: Ensemble, tmp_path: Path) -> None:
     fresh.start().wait_serving()
     manifests = {}

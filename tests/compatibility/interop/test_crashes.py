@@ -15,6 +15,7 @@ from tests.kit.killable_client import DoomedClient
 from tests.kit.launcher import wait_until
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of
+from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.slow]
 
@@ -76,6 +77,7 @@ def test_no_write_lost_across_repeated_leader_kills(fresh: Ensemble, kills: int)
     assert all(writer.session_losses == 0 for writer in load.writers)
 
 
+@pytest.mark.nightly
 def test_no_write_lost_when_all_peers_are_killed(fresh: Ensemble) -> None:
     fresh.start().wait_serving()
     with Load(fresh) as load:
@@ -88,6 +90,7 @@ def test_no_write_lost_when_all_peers_are_killed(fresh: Ensemble) -> None:
     check_all(fresh, load)
 
 
+@pytest.mark.nightly
 def test_graceful_restart_under_load(fresh: Ensemble) -> None:
     """SIGTERM ends a peer within five seconds, exit code 0, and loses nothing either."""
     fresh.start().wait_serving()
@@ -297,7 +300,7 @@ def damage(folder: Path) -> None:
     log.write_bytes(content)
 
 
-@pytest.mark.parametrize("resync", [False, True])
+@pytest.mark.parametrize("resync", sample([False, True], long=[False]))
 def test_corrupt_peer_recovers(fresh: Ensemble, resync: bool) -> None:
     fresh.start().wait_serving()
     with Load(fresh) as load:

@@ -42,7 +42,7 @@ class TlsEnsemble(Ensemble):
 WORKERS = "client_processes = 1"
 ENSEMBLES = [
     pytest.param(lambda folder: Ensemble(folder, scheme="ws", extra=WORKERS), id="WebSocket and workers"),
-    pytest.param(TlsEnsemble, id="TLS"),
+    pytest.param(TlsEnsemble, id="TLS", marks=pytest.mark.nightly),
     pytest.param(lambda folder: TlsEnsemble(folder, WORKERS), id="TLS and workers", marks=pytest.mark.nightly),
 ]
 

@@ -75,6 +75,7 @@ def rss(pid: int) -> int:
     return next(int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")) * 1024
 
 
+@pytest.mark.nightly
 def test_requests_up_to_50_mb_limit_work(tmp_path: Path) -> None:
     limits = f"[limits]\nclient_frame_bytes_max = {LIMIT}\nsnap_count = 12"
     with Ensemble(tmp_path, tick_time_ms=2000, extra=limits) as ensemble:

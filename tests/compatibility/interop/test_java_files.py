@@ -213,7 +213,7 @@ WORKLOADS: list[Callable[[Scene], None]] = [
 ]
 
 
-@pytest.mark.parametrize("workload", sample(WORKLOADS, long=2), ids=lambda workload: workload.__name__)
+@pytest.mark.parametrize("workload", sample(WORKLOADS, long=1), ids=lambda workload: workload.__name__)
 def test_java_loads_files_of_killed_server(
     workload: Callable[[Scene], None], standalone: Zookeeper, tmp_path: Path
 ) -> None:
@@ -310,6 +310,7 @@ def test_java_loads_files_after_snap_sync(tmp_path: Path) -> None:
     assert judged[0].tree["/mine"]["stat"]["ephemeralOwner"]
 
 
+@pytest.mark.nightly
 def test_java_loads_files_after_trunc_sync(tmp_path: Path) -> None:
     with Ensemble(tmp_path, tick_time_ms=1000) as ensemble:
         old = leave_an_uncommitted_tail(ensemble)
@@ -503,6 +504,7 @@ def check(tree: Nodes, stages: int, session: int) -> None:
     assert zxids == sorted(zxids)
 
 
+@pytest.mark.nightly
 def test_standalone_data_dir_alternates_between_implementations(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     host = f"127.0.0.1:{port}"

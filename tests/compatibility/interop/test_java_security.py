@@ -65,6 +65,7 @@ GAP_S = 5.0
 
 
 @needs_java
+@pytest.mark.nightly
 def test_rolling_upgrade_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
     common = ["fips-mode=false", *peer_tls(tmp_path, *ADDRESSES)]
     kinds: dict[int, Kind] = {1: "ours", 2: "java", 3: "ours"}

@@ -43,6 +43,7 @@ def seconds_between(log: str, first: str, then: str) -> float:
     return (moments[1] - moments[0]).total_seconds()
 
 
+@pytest.mark.nightly
 def test_idle_connections_do_not_delay_java_follower(tmp_path: Path) -> None:
     """A single idle connection blocks ZooKeeper's own ports for seconds."""
     lines = ["fips-mode=false", "sslQuorum=true", *peer_tls(tmp_path, *ADDRESSES), *SASL]
@@ -71,6 +72,7 @@ def test_lower_id_gets_prompt_callback_over_tls_1_3(tmp_path: Path) -> None:
         assert took_s < 3  # It would take 5.
 
 
+@pytest.mark.nightly
 def test_java_followers_join_under_load(tmp_path: Path) -> None:
     """A premature or out-of-order commit terminates a ZooKeeper follower."""
     with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}) as ensemble:
@@ -100,6 +102,7 @@ def zxid_of(file: Path) -> int:
     return int(file.suffix[1:], 16)
 
 
+@pytest.mark.nightly
 def test_log_with_gap_is_not_sent_as_diff(tmp_path: Path) -> None:
     """Later ZooKeeper versions reject such a DIFF, and earlier ones would lose transactions permanently."""
     lines = ["snapCount=100", "commitLogCount=50", "snapshotSizeFactor=0"]
@@ -137,6 +140,7 @@ def test_log_with_gap_is_not_sent_as_diff(tmp_path: Path) -> None:
         assert trees[0] == trees[2]
 
 
+@pytest.mark.nightly
 def test_crash_after_truncation_recovers(tmp_path: Path) -> None:
     with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}, ["tickTime=2000"]) as ensemble:
         ensemble.start(2, 3).wait_serving()
@@ -248,7 +252,7 @@ def test_pending_writes_commit_when_joining_server_restores_quorum(tmp_path: Pat
     ("others", "kind", "mode"),
     sample(
         [("java", "ours", "TRUNC"), ("java", "ours", "SNAP"), ("ours", "java", "")],
-        long=[("java", "ours", "TRUNC"), ("ours", "java", "")],
+        long=[("ours", "java", "")],
     ),
 )
 def test_uncommitted_tail_is_discarded(tmp_path: Path, others: Kind, kind: Kind, mode: str) -> None:

@@ -194,6 +194,7 @@ def test_replace_dead_server(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.nightly
 def test_wiped_majority_does_not_overwrite_surviving_data(tmp_path: Path) -> None:
     """Two wiped servers start afresh; the third keeps its data and logs a remedy that restores it."""
     three = (1, 2, 3)

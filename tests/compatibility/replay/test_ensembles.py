@@ -111,7 +111,9 @@ def running(settings: dict[str, Any], folder: Path) -> Iterator[Servers]:
         servers.kill()
 
 
-@pytest.mark.parametrize("scenario", sample(SCENARIOS, long=6))
+@pytest.mark.parametrize(
+    "scenario", sample(SCENARIOS, long=["no-digest", "reconfig", "restart-snap-epoch", "restart-trunc"])
+)
 def test_responses_match_zookeeper_recording(scenario: str, tmp_path: Path) -> None:
     events = load(RECORDED / f"{scenario}.jsonl.gz")
     with running(next(events), tmp_path) as servers:

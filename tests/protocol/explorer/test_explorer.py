@@ -17,6 +17,8 @@ from tests.zab.kit import config
 from trioquorum.zab.leader import Leader
 
 STATE_COUNTS = tomllib.loads(Path(__file__).with_name("state_counts.toml").read_text())
+IN_CI = SCENARIOS.keys() - {"five-election-cuts", "five-lost-disk", "rollback-crash", "rollback-older-peer"}
+"""Each omitted scenario is expensive, and a cheaper one in CI has the same kind of fault."""
 
 pytestmark = pytest.mark.skipif(
     not hasattr(Leader(1, config(1), epoch=1), "__dict__"), reason="not applicable: compiled machines cannot be copied"
@@ -31,7 +33,7 @@ def no_garbage_collection():
     gc.enable()
 
 
-@pytest.mark.parametrize("name", sample(SCENARIOS | NIGHTLY_SCENARIOS, long=SCENARIOS))
+@pytest.mark.parametrize("name", sample(SCENARIOS | NIGHTLY_SCENARIOS, long=IN_CI))
 def test_every_reachable_state_is_safe_and_live(name):
     result = search((SCENARIOS | NIGHTLY_SCENARIOS)[name].model())
     assert result.violation is None, f"save this in tests/protocol/scripts/explorer:\n{script_of(name, result.path)}"

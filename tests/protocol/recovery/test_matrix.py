@@ -245,7 +245,7 @@ THREE_DISKS = list(combinations_with_replacement(STATES, 3))
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("combination", "thorough"),
-    [*product(THREE_DISKS[::7], [False]), *sample(product(THREE_DISKS, [True]), long=0)],
+    [*sample(product(THREE_DISKS[::7], [False]), long=26), *sample(product(THREE_DISKS, [True]), long=0)],
     ids=describe,
 )
 def test_every_combination_of_three_disks(combination, thorough, impatient):

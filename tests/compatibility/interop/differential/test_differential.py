@@ -43,6 +43,7 @@ def test_standalone_responses_match_zookeeper(standalone: Pair, first: int) -> N
         assert difference is None, f"seed {seed}: {difference}"
 
 
+@pytest.mark.nightly
 def test_ensemble_responses_match_zookeeper(ensembles: Pair) -> None:
     """Clients of all three peers run their steps one at a time."""
     for seed in range(10):

@@ -113,7 +113,11 @@ def test_writes_continue_under_simulated_gray_failure(case: str) -> None:
 @pytest.mark.namespaces
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("case", "named"), [("hub", "cannot reach peer"), ("leader-disk", "its disk has not responded")]
+    ("case", "named"),
+    sample(
+        [("hub", "cannot reach peer"), ("leader-disk", "its disk has not responded")],
+        long=[("hub", "cannot reach peer")],
+    ),
 )
 async def test_writes_continue_and_gray_failure_is_reported(tmp_path: Path, case: str, named: str) -> None:
     if (reason := missing_for_sickness()) is not None:
