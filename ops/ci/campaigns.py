@@ -97,9 +97,9 @@ def lint(night: Night) -> Iterator[Step]:
 
 
 def newest(night: Night) -> Iterator[Step]:
-    """The slow tests on the newest Python. CI runs the quick ones there."""
-    for number in night.slices(2):
-        options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'slow and not long' --slice={number}/2"
+    """The quick and slow tests on the newest Python. CI runs a third of the quick ones there."""
+    for number in night.slices(4):
+        options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
         yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
 
 

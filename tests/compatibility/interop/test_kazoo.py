@@ -416,7 +416,6 @@ def test_counter_and_party(clients: list[KazooClient], common: str) -> None:
 
 @pytest.mark.interop
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_kazoo_suite_results_match_zookeeper() -> None:
     found = run("inside", FOR_EVERY_RUN, NOT_FOR_EVERY_RUN)
     assert judge(found) == []
