@@ -100,13 +100,14 @@ def _check_confinement(host):
 
 
 def _check_temporary_directories(host, pid):
-    """Check that the temporary directories are read-only in the mount namespace of the process ``pid``."""
-    inside = ("podman", "exec", host, "nsenter", "--mount", "--target", pid, "env", "LC_ALL=C")
-    # The control: the same command works in the data directory, so a failure below is not that of nsenter.
-    run(*inside, "mkdir", "/var/lib/zookeeper/probe")
-    run(*inside, "rmdir", "/var/lib/zookeeper/probe")
+    """Check that the temporary directories are read-only, as the process ``pid`` and its user see them."""
+    as_server = ("podman", "exec", host, "runuser", "--user", "zookeeper", "--", "env", "LC_ALL=C")
+    root = f"/proc/{pid}/root"
+    # The control: the same command works in the data directory, so the server's view of the mounts is accessible.
+    run(*as_server, "mkdir", f"{root}/var/lib/zookeeper/probe")
+    run(*as_server, "rmdir", f"{root}/var/lib/zookeeper/probe")
     for directory in ("/tmp", "/var/tmp"):
-        error = attempt(*inside, "mkdir", f"{directory}/probe").stderr
+        error = attempt(*as_server, "mkdir", f"{root}{directory}/probe").stderr
         require("Read-only file system" in error, f"{directory} is not read-only for the server: {error or 'writable'}")
 
 
