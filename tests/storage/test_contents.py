@@ -1,12 +1,15 @@
 """A server refuses a new data directory next to other data, and says which directory was probably meant."""
 
 import re
+import stat
+import sys
 from contextlib import ExitStack
 
 import pytest
 
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
+from trioquorum.storage.contents import require_no_data_nearby
 from trioquorum.storage.layout import open_layout
 
 
@@ -41,3 +44,50 @@ def test_directory_above_the_data_of_servers_is_refused(tmp_path, count, message
 def test_directory_of_the_data_files_is_refused(tmp_path):
     create_servers(tmp_path, 1)
     assert f"specify {tmp_path / '1'} as the data directory" in refusal(tmp_path / "1" / DATA_FOLDER)
+
+
+def create_files(parent, names):
+    for name in names.split():
+        (parent / name).parent.mkdir(parents=True, exist_ok=True)
+        (parent / name).touch()
+
+
+@pytest.mark.parametrize(
+    ("files", "found"),
+    [
+        ("version-2/snapshot.0", "a server's data"),
+        ("version-2/log.1", "a server's data"),
+        ("version-2/snapshot.0 logs/version-2/log.1", "a server's data"),
+        ("version-2/snapshot.0 .hidden/version-2/snapshot.0", "a server's data"),
+        ("backup.json snapshot.5", "a backup"),
+    ],
+)
+def test_new_directory_inside_other_data_is_refused(tmp_path, files, found):
+    create_files(tmp_path, files)
+    assert refusal(tmp_path / "new").startswith(f"{tmp_path} holds {found}, which")
+
+
+@pytest.mark.parametrize(
+    ("files", "log_dir"),
+    [
+        pytest.param("", "new", id="empty parent"),
+        pytest.param("backup.json log.1", "new", id="files of another program"),
+        pytest.param("other/version-2/snapshot.0", "new", id="data of a sibling"),
+        pytest.param("version-2/snapshot.0 other/version-2/snapshot.0", "new", id="parent of other servers"),
+        pytest.param("version-2/snapshot.0 new/myid", "new", id="directory with myid"),
+        pytest.param("version-2/snapshot.0 new/version-2/snapshot.0", "new", id="second start"),
+        pytest.param("version-2/log.1", ".", id="parent is the log directory"),
+    ],
+)
+def test_directory_is_accepted_without_evidence_of_a_mistake(tmp_path, files, log_dir):
+    create_files(tmp_path, files)
+    require_no_data_nearby(tmp_path / "new", tmp_path / log_dir)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="not applicable: Windows has no sticky bit")
+def test_data_in_a_shared_directory_such_as_tmp_is_no_evidence_of_a_mistake(tmp_path):
+    create_servers(tmp_path, 1)
+    shared = tmp_path / "1"
+    assert "holds a server's data" in refusal(shared / "new")
+    shared.chmod(shared.stat().st_mode | stat.S_ISVTX)
+    require_no_data_nearby(shared / "new", shared / "new")

@@ -740,6 +740,29 @@ async def test_crash_during_snapshot_or_purge() -> None:
     await crash_at_every_change(files, work, [tree], tree)
 
 
+async def test_sealing_snapshot_covers_the_flush_that_was_in_flight(autojump_clock, nursery):
+    disk = MemoryDisk()
+    db = await load(disk)
+    await nursery.start(db.log_writer.run)
+    append(db, 1)
+    await db.log_writer.drained()
+    commit(db, 1)
+
+    async def commit_after_flush():
+        await db.log_writer.drained()
+        await trio.sleep(0.5)
+        commit(db, 2)
+
+    disk.flush_latency_s = 0.1
+    append(db, 2)
+    nursery.start_soon(commit_after_flush)
+    await trio.sleep(0.05)
+    assert db.log.last_flushed == 1
+    await db.take_snapshot(seal_log=True)
+    await db.compact()
+    assert {name for name in disk.files if name.startswith(("log.", "snapshot."))} == {"snapshot.2", "log.3"}
+
+
 STEPS = ["append", "append and crash", "commit", "fast forward", "snapshot", "purge", "restart"]
 
 

@@ -20,7 +20,7 @@ from tests.storage.kit import OnDisk
 from trioquorum import portable
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
 from trioquorum.storage import disk as disk_module, disk as settling
-from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk, make_durable
+from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk, make_durable, sync_directory
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.system import System
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
@@ -568,6 +568,38 @@ def flushed(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
     monkeypatch.setattr(os, "fsync", noted)
     return found
+
+
+def fail_flushes(monkeypatch, number):
+    def fail(_fd):
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(portable, "flush_file", fail)
+
+
+@needs_proc
+def test_sync_directory_flushes_the_directory(tmp_path, flushed):
+    assert sync_directory(tmp_path) is True
+    assert flushed == [tmp_path]
+
+
+flushes_directories = pytest.mark.skipif(portable.WINDOWS, reason="not applicable: Windows cannot flush a directory")
+
+
+@flushes_directories
+@pytest.mark.parametrize("name", ["EINVAL", "ENOTSUP", "ENOSYS"])
+def test_sync_directory_tolerates_a_file_system_that_cannot_flush_directories(tmp_path, monkeypatch, name):
+    fail_flushes(monkeypatch, getattr(errno, name))
+    assert sync_directory(tmp_path) is False
+
+
+@flushes_directories
+@pytest.mark.parametrize("name", ["EIO", "ENOSPC", "EROFS"])
+def test_sync_directory_raises_if_the_flush_fails(tmp_path, monkeypatch, name):
+    number = getattr(errno, name)
+    fail_flushes(monkeypatch, number)
+    with pytest.raises(OSError, match=os.strerror(number)):
+        sync_directory(tmp_path)
 
 
 @needs_proc

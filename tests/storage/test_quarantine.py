@@ -59,6 +59,23 @@ async def test_every_discarded_transaction_is_kept(zxid):
         assert {name for event in heard.of(DataQuarantined) for name in event.files} == set(saved)
 
 
+@pytest.mark.parametrize(
+    ("snapshots", "logs", "kept"),
+    [
+        pytest.param([E1 + 2], [], [], id="local snapshot"),
+        pytest.param([E2 + 1, E2 + 5], [], [E2 + 5], id="two received snapshots"),
+        pytest.param([E2 + 1, E2 + 3], [[E2 + 2, E2 + 3]], [E2 + 1], id="local snapshot after a received one"),
+    ],
+)
+async def test_truncation_keeps_the_newest_snapshot_that_the_saved_log_does_not_lead_to(snapshots, logs, kept):
+    trees = {zxid: tree_of(*ZXIDS[:2], last=zxid) for zxid in snapshots}
+    disk = MemoryDisk(directory({0: tree_of()} | trees, ZXIDS[:3], *logs))
+    async with running(disk, disk, Events()) as db:
+        await db.truncate(E1 + 1)
+    saved = {name.rpartition(".")[0] for name in disk.quarantine.files if name.startswith(SNAPSHOT)}
+    assert saved == {f"snapshot.{zxid:x}" for zxid in kept}
+
+
 def refuse_links(*_):
     raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.tree.sessions import SessionIds, SessionTracker, TouchTable
+from trioquorum.tree.sessions import STORM_RECONNECTS, SessionIds, SessionTracker, TouchTable
 
 
 def test_session_ids_encode_server_id_and_time() -> None:
@@ -153,6 +153,23 @@ def test_no_session_expires_while_a_reconnect_storm_lasts_and_dead_ones_do_after
     assert expired_at.keys() == {-1, 0}
     assert expired_at[-1] == 10_000 + tick_ms
     assert 50_000 < expired_at[0] <= 50_000 + max(2000, 2 * tick_ms) + tick_ms
+
+
+@pytest.mark.parametrize(("tick_ms", "window_ms"), [(500, 2000), (2000, 4000)])
+@pytest.mark.parametrize(
+    ("reconnects", "excess_ms", "expired"),
+    [(STORM_RECONNECTS, 0, []), (STORM_RECONNECTS, 1, [0]), (STORM_RECONNECTS - 1, 0, [0])],
+)
+def test_reconnect_storm_needs_enough_reconnects_within_its_window(tick_ms, window_ms, reconnects, excess_ms, expired):
+    """The window is two seconds, or two ticks if that is longer. Session 0 never reconnects."""
+    tracker = SessionTracker(tick_ms)
+    for session in range(reconnects + 1):
+        tracker.inherit(session, 10_000, 0)
+    [deadline_ms] = tracker.deadlines()
+    for session in range(1, reconnects + 1):
+        tracker.touch(session, deadline_ms - window_ms - excess_ms)
+    tracker.start_ticks(deadline_ms - tick_ms)
+    assert tracker.expired_excluding_pauses(deadline_ms) == expired
 
 
 def test_busy_and_new_sessions_do_not_keep_a_dead_inherited_one_alive() -> None:
