@@ -1,18 +1,23 @@
-"""Opening a server's data directories."""
+"""Opening a server's data directories, and fitting its configuration to its memory limit."""
 
 from contextlib import ExitStack
 from functools import partial
 
+import msgspec
 import pytest
 
 from trioquorum.config import ServerConfig
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
-from trioquorum.peer.context import open_disks
+from trioquorum.limits import Limits
+from trioquorum.peer.context import Surroundings, fit_to_memory, open_disks
+from trioquorum.process.memory import MemoryUsage
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.provenance import INITIALIZE_MARKER as INITIALIZE
 from trioquorum.storage.set_aside import RESYNC_MARKER as RESYNC, RESYNC_SUFFIX
+
+MIB = 1 << 20
 
 
 def config(data, logs):
@@ -64,3 +69,21 @@ def test_server_refuses_to_forget_its_log_directory(tmp_path):
     with ExitStack() as stack:
         open_disks(config(data, data), stack)
     assert find_layout(data).logs == data / DATA_FOLDER
+
+
+@pytest.mark.parametrize(
+    ("configured", "usage", "limit_bytes"),
+    [
+        pytest.param(None, MemoryUsage(MIB, 64 * MIB, "the cgroup"), 64 * MIB, id="limit of the system"),
+        pytest.param(None, MemoryUsage(MIB), 0, id="no limit"),
+        pytest.param(96 * MIB, MemoryUsage(MIB, 96 * MIB, "memory_bytes_max"), 96 * MIB, id="configured limit"),
+        pytest.param(96 * MIB, None, 96 * MIB, id="configured limit and failed measurement"),
+        pytest.param(None, None, 0, id="failed measurement"),
+    ],
+)
+def test_caches_and_queues_are_sized_for_the_memory_limit(tmp_path, configured, usage, limit_bytes):
+    limits = Limits(memory_bytes_max=configured)
+    given = msgspec.structs.replace(config(tmp_path, tmp_path), limits=limits)
+    fitted = fit_to_memory(given, Surroundings(measure_memory=lambda: usage))
+    assert fitted.limits == limits.within_memory(limit_bytes)
+    assert (fitted != given) == bool(limit_bytes)

@@ -413,6 +413,28 @@ async def test_election_over_tcp() -> None:
     assert results == {1: (PeerState.FOLLOWING, 3), 2: (PeerState.FOLLOWING, 3), 3: (PeerState.LEADING, 3)}
 
 
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        pytest.param(lambda it: it.set_peer_epoch(7), (PeerState.LEADING, 2, 7), id="established"),
+        pytest.param(lambda it: it.designated(1, zxid=0, peer_epoch=7), (PeerState.FOLLOWING, 1, 7), id="handover"),
+    ],
+)
+async def test_vote_that_changes_without_an_election_is_sent_to_the_other_voters(autojump_clock, change, expected):
+    """A looking voter would otherwise keep the old vote until it resends its own."""
+    async with ensemble(1, 2, 3, start=(1, 2)) as net:
+        await until(lambda: len(net.results) == 2)
+        link = await net.network.transport("p3").connect(address(2), frame_bytes_max=10_000)
+        await link.send(encode_hello(Hello(sid=3, address=str(address(3)))))
+        with trio.move_on_after(SOON_S):
+            while True:
+                assert decode_notification(await link.receive()).peer_epoch == 0
+        change(net.elections[2])
+        with trio.fail_after(SOON_S):
+            vote = decode_notification(await link.receive())
+        assert (vote.state, vote.leader, vote.peer_epoch) == expected
+
+
 async def test_leader_reports_its_current_followers_to_a_looking_voter(autojump_clock: MockClock) -> None:
     """A voter that reaches none of the followers relies on this list, which changes after the election."""
     async with ensemble(1, 2, 3, 4, 5, start=(1, 2, 3)) as net:

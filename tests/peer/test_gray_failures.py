@@ -21,6 +21,7 @@ from trioquorum.events import (
     LearnerSyncing,
     LinksSlow,
     OwnLogHangs,
+    RoundStarted,
     SlowFlush,
     SnapshotTaken,
     StandsStill,
@@ -30,6 +31,7 @@ from trioquorum.events import (
 )
 from trioquorum.limits import Limits
 from trioquorum.peer.electing import Elections
+from trioquorum.peer.history_transfer import CONNECT_TIMEOUT_S
 from trioquorum.peer.leadership import Leadership
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
@@ -262,6 +264,33 @@ async def test_lagging_quorum_connected_peer_copies_history_and_leads(
         assert lent[0] == ("SNAP" if led or writes > 500 else "DIFF")
         async with ensemble.client(one) as client:
             assert (await client.get("/x"))[1].version == writes
+
+
+@pytest.mark.parametrize("stall_s", [0, 1.5 * CONNECT_TIMEOUT_S])
+async def test_history_source_returns_to_the_election_when_the_transfer_ends(autojump_clock, stall_s):
+    """The timeout for the receiver to connect neither prolongs a quick transfer nor interrupts a slow one."""
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=5, settings=SETTINGS) as ensemble:
+        leader = await ensemble.wait_serving()
+        async with ensemble.client(leader) as client:
+            await client.create("/x", b"")
+        await set_apart(ensemble, network, 1, leader, 5)
+        sources, rounds_at = [], []
+
+        def stall_transfer(peer: int, event: Event) -> None:
+            if isinstance(event, LearnerSyncing) and not sources:
+                sources.append(peer)
+                network.cut(node(peer), node(1))
+            elif isinstance(event, RoundStarted) and peer in sources:
+                rounds_at.append(trio.current_time())
+
+        ensemble.subscribe(stall_transfer)
+        await ensemble.wait_until(lambda: bool(sources))
+        await trio.sleep(stall_s)
+        network.heal(node(sources[0]), node(1))
+        healed_at = trio.current_time()
+        await ensemble.wait_until(lambda: ensemble.leader() == 1)
+        assert healed_at <= rounds_at[0] < healed_at + CONNECT_TIMEOUT_S / 2
 
 
 @pytest.mark.parametrize("moment", [LearnerSyncing, SyncReceived, StateChanged])

@@ -246,6 +246,23 @@ async def test_append_works_without_fallocate(real: RealDisk, monkeypatch: pytes
     await file.aclose()
 
 
+@pytest.mark.realtime
+@pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
+async def test_partial_preallocation_is_released_on_a_full_disk(real, monkeypatch, error) -> None:
+    """The call may fail after it has taken the remaining free space, which other files need."""
+
+    def allocate_half(fd: int, _mode: int, at: int, size: int) -> int:
+        os.ftruncate(fd, at + size // 2)
+        ctypes.set_errno(error)
+        return -1
+
+    monkeypatch.setattr(portable, "_FALLOCATE", allocate_half)
+    file = await real.create("log.1")
+    await file.append(b"abc")
+    assert await real.size("log.1") == 3
+    await file.aclose()
+
+
 def _fail_flushes(patch: pytest.MonkeyPatch, error: int, times: int = sys.maxsize) -> None:
     """Make the next ``times`` flushes fail, including synchronous writes."""
     real = os.pwritev

@@ -8,6 +8,8 @@ from trioquorum.errors import CorruptLog
 from trioquorum.storage.log_format import (
     HEADER,
     RECORD_BYTES_MAX,
+    RECORD_OVERHEAD_BYTES,
+    SECTOR_BYTES,
     Stop,
     encode_records,
     parse_records,
@@ -139,6 +141,19 @@ def test_wrong_length_pointing_at_zeros_is_corruption() -> None:
 def test_wrong_length_spanning_records_is_corruption() -> None:
     data = bytearray(encode_records([create(1, "/a"), create(2, "/b"), create(3, "/c")]))
     data[8:12] = (600).to_bytes(4, "big")
+    with pytest.raises(CorruptLog, match="is unterminated, and records follow"):
+        parse_records(bytes(data) + bytes(4096), whole=True)
+
+
+@pytest.mark.parametrize("entry_bytes", [0, 1])
+def test_wrong_length_that_spans_only_the_next_record_header_is_corruption(entry_bytes: int) -> None:
+    """The length points at a zero in the last byte of a sector, so only the next record rules out a torn write."""
+    header_bytes = RECORD_OVERHEAD_BYTES - 1
+    length = SECTOR_BYTES - 1 - header_bytes
+    first = create(1, "/a", bytes(length - RECORD_OVERHEAD_BYTES - entry_bytes - len(create(1, "/a", b""))))
+    without_session = bytes(8) + create(2, "/b")[8:]
+    data = bytearray(encode_records([first, without_session]))
+    data[8:12] = length.to_bytes(4, "big")
     with pytest.raises(CorruptLog, match="is unterminated, and records follow"):
         parse_records(bytes(data) + bytes(4096), whole=True)
 
