@@ -71,8 +71,11 @@ LAST_WORDS: Final = {
 }
 """Connections whose last responses before the close are not compared."""
 
-ENTANGLED: Final = {("pipeline", "c00"): 33, ("pipeline", "c01"): 2}
-"""From these responses on, two connections race with each other, so only the xid and error are compared."""
+ENTANGLED: Final = {("pipeline", "c00"): 33, ("pipeline", "c01"): 2, ("session-reconnect", "c07"): 4}
+"""From these responses on, two connections race with each other, so only the xid and error are compared.
+
+In session-reconnect, a request follows the close of a silent connection, and races with the expiry of its session.
+"""
 
 
 class Conversation:
