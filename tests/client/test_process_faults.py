@@ -225,14 +225,20 @@ def trace_lines(call, interrupt_at=None):
                 raise Interrupt
         return trace
 
+    def isolated():
+        # If a trace function raises at the end of an except clause, Python 3.15 treats that clause's exception as being
+        # handled for ever. A generator has its own record of it, so it cannot become the context of later exceptions.
+        yield call()
+
     before = sys.gettrace()
     sys.settrace(trace)
     try:
-        call()
+        next(isolated())
     except Interrupt as error:
         lines.append(error)  # Its traceback stays alive, as in a program that logs it later.
     finally:
         sys.settrace(before)
+    assert sys.exception() is None
     return lines
 
 
