@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Self
 
 import pytest
+import trio
 from hypothesis import given, settings, strategies as st
 
 from tests.storage.kit import PLAIN, Heard, content, create, image, load, set_data
@@ -319,6 +320,23 @@ async def test_fuzzy_snapshot_and_log_load_without_digest_mismatch() -> None:
     db = await load(MemoryDisk({"snapshot.2": data, "log.1": LOG_HEADER + encode_records(payloads[:2])}))
     assert db.digests.mismatches == 0
     assert db.last_zxid == 2
+
+
+@pytest.mark.parametrize(
+    ("keeps_digest", "last_zxid"),
+    [(False, 5), (True, 6), (True, 2 << 32)],
+    ids=["no digest", "transaction that changes no znode", "start of an epoch"],
+)
+async def test_received_snapshot_ends_at_the_last_zxid_that_it_reflects(keeps_digest: bool, last_zxid: int) -> None:
+    tree, found = DataTree(keeps_digest=keeps_digest), DataTree()
+    apply_txn(tree, decode_txn(create(5, "/a")))
+    tree.last_zxid = last_zxid
+    sender, pieces = trio.open_memory_channel[bytes](1)
+    with sender:
+        sender.send_nowait(b"".join(snapshot_chunks(tree, last_zxid, 9999)))
+    with pieces:
+        await receive(pieces, found, 3 << 32)
+    assert found.last_zxid == last_zxid
 
 
 async def test_future_zxids_in_foreign_snapshot_are_clamped() -> None:

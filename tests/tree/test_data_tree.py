@@ -303,6 +303,17 @@ def test_replay_restores_acl_missing_from_snapshot() -> None:
     assert len(tree.acls.by_id) == 1
 
 
+def test_acl_is_dropped_when_its_last_node_is_deleted() -> None:
+    tree, acl = DataTree(), [Acl(1, "ip", "10.0.0.1")]
+    known, size_bytes = dict(tree.acls.by_id), tree.acls.size_bytes
+    apply_txn(tree, txn(1, Op.CREATE, CreateTxn("/a", b"", acl, False, 1)))
+    apply_txn(tree, txn(2, Op.CREATE, CreateTxn("/b", b"", acl, False, 2)))
+    apply_txn(tree, txn(3, Op.DELETE, DeleteTxn("/a")))
+    assert tree.acls.get(tree.nodes["/b"].acl) == tuple(acl)
+    apply_txn(tree, txn(4, Op.DELETE, DeleteTxn("/b")))
+    assert (tree.acls.by_id, tree.acls.size_bytes) == (known, size_bytes)
+
+
 def test_nodes_are_not_gc_tracked() -> None:
     tree = DataTree()
     assert tree.nodes["/"].children

@@ -110,6 +110,16 @@ def test_changed_nodes_are_repacked() -> None:
     assert {"/p0", "/p0/n9"} <= tree.nodes.keys()
 
 
+def test_dirty_nodes_are_packed_only_when_their_number_exceeds_the_limit() -> None:
+    nodes, root = NodeTable(Owners(), keeps_digest=True), Node(new_record(b"", 0, 0), -1)
+    nodes.add(None, "/", root)
+    for number in range(DIRTY_MAX):
+        nodes.add_dirty(root, f"/n{number}", Node(new_record(b"data", 1, 1), -1))
+    assert {type(nodes.packed(path)) for path in root.children} == {Node}
+    nodes.add_dirty(root, "/last", Node(new_record(b"data", 1, 1), -1))
+    assert {type(nodes.packed(path)) for path in root.children} == {bytes}
+
+
 def test_ephemerals_are_packed_and_can_be_deleted() -> None:
     tree = DataTree()
     tree.create("/e", b"data", None, 7, -1, 1, 1)

@@ -141,6 +141,12 @@ def test_successor_must_be_much_faster(own: float, others: dict[int, float], exp
     assert decide(Trouble.SLOW, leader(delay=Delay(own)), replies) == (expected or Verdict.STAY)
 
 
+@pytest.mark.parametrize(("delay_s", "expected"), [(0.499, Verdict.STAY), (0.5, 2)])
+def test_leader_hands_over_from_a_delay_of_half_a_tick(delay_s: float, expected: int | Verdict) -> None:
+    replies = {2: FollowerReport(7, 0.01, has_capacity=True)}
+    assert decide(Trouble.SLOW, leader(delay=Delay(delay_s)), replies) == expected
+
+
 def stalls(*ends: float, length: float = 1.0) -> Stalls:
     found = Stalls()
     for end in ends:

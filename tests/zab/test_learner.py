@@ -293,6 +293,13 @@ def test_batch_effects_are_merged() -> None:
     assert len(commit.records) == 99
 
 
+@pytest.mark.parametrize(("role", "expected"), [("follower", "AskedToLead"), ("observer", "")])
+def test_only_a_follower_is_asked_to_lead_by_a_handover_query(role: str, expected: str) -> None:
+    stage = Stage()
+    stage.join(role)
+    assert stage.receive("HANDOVER") == expected
+
+
 def test_acknowledging_unproposed_zxid_raises() -> None:
     machine = serving()
     machine.receive_batch([packet("PROPOSAL:2.1")])
