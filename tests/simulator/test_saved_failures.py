@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from tests.kit.samples import sample
 from trioquorum.simulator.faults import disks
@@ -50,6 +51,27 @@ def test_voter_that_is_a_quorum_alone_is_spared_only_because_of_the_documented_a
     report = simulate(PLANS["only-weighted-voter-loses-its-data"], tell=lines.append)
     assert "a healed ensemble serves" in report.failure.what
     assert any("history_kept" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("kind", "b"),
+    [("lost_file", 0.1), ("lost_file", 0.8), ("lost_file", 0.95), ("flipped_bit", 0.1), ("flipped_bit", 0.9)],
+    ids=["one file", "all data files", "the log directory", "a bit", "an extent"],
+)
+def test_any_damage_before_a_voter_has_data_heals(kind, b):
+    plan = PLANS["a_disk_was_damaged_before_any_voter_had_data"]
+    faults = [replace(it, kind=kind, b=b) if it.kind == "lost_file" else it for it in plan.faults]
+    report = simulate(replace(plan, faults=tuple(faults)))
+    assert report.failure is None, report.failure
+
+
+def test_voters_that_never_had_data_wait_for_an_operator_if_another_has_lost_its_log(monkeypatch):
+    """They cannot know that the lost log was empty, so the simulator must act as the operator."""
+    monkeypatch.setattr(disks, "_any_server_has_data", lambda _: True)
+    lines = []
+    report = simulate(PLANS["a_disk_was_damaged_before_any_voter_had_data"], tell=lines.append)
+    assert "a healed ensemble serves" in report.failure.what
+    assert any("best_replica_incomplete" in line and "to begin with an empty tree" in line for line in lines)
 
 
 def test_manual_lists_exactly_the_known_bugs():

@@ -10,6 +10,7 @@ import trio
 from trioquorum.events import Event, LearnerSynced
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
+from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
@@ -114,8 +115,10 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = 
     else:
         nemesis.begin(fault, f"peer {peer}: {damage}")
         nemesis.ever_damaged.add(peer)
-        if not leaves_quorum and not nemesis.disk(peer).can_start():
-            # No quorum can vouch for a leader without this peer, so its repair may need an operator.
+        disk = nemesis.disk(peer)
+        lost_log_when_new = COMPLETE_FILE not in disk.files and not _any_server_has_data(nemesis)
+        if lost_log_when_new or (not leaves_quorum and not disk.can_start()):
+            # No quorum with data can vouch for a leader without this peer, so its repair may need an operator.
             ensemble.peers[peer].disk = nemesis.new_disk(peer)
             nemesis.counts["disks wiped"] += 1
         ensemble.safety.wiped(peer)
@@ -124,6 +127,11 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = 
     while ensemble.peers[peer].established is None:
         await trio.sleep(1)  # It may crash several times before it is repaired.
     nemesis.damaged.discard(peer)
+
+
+def _any_server_has_data(nemesis: Nemesis) -> bool:
+    """Return False for a new ensemble, whose servers cannot tell whether a lost log held transactions."""
+    return any(nemesis.disk(it).epoch(CURRENT) or nemesis.disk(it).logged_zxid() for it in nemesis.begun())
 
 
 def _loses_data(nemesis: Nemesis, peer: int, hit: Hit) -> bool:
