@@ -88,9 +88,9 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
             await _flushed(peers)
         await trio.sleep(DISK_SETTLE_S)
         # The last transaction of a full epoch triggers a new epoch, which only its leader has begun and which is not on
-        # any disk yet.
+        # any disk yet. Over slow links, even the leader may not have begun it, and then no peer serves.
         zxids = {peer.database.last_zxid for peer in peers}
-        if len(zxids) == 1 and zxid_counter(zxids.pop()):
+        if len(zxids) == 1 and zxid_counter(zxids.pop()) and all(peer.established for peer in peers):
             break
     found = {f"peer_{peer.id}": peer.database.tree for peer in peers}
     for peer in peers:
