@@ -141,7 +141,7 @@ def load(folder: Path) -> tuple[dict[str, dict[str, Any]], Figures]:
 def setup_table(setups: Mapping[str, Mapping[str, Any]]) -> str:
     """State the commit, the hardware and the versions once. If runs differ, list each value with its runs."""
     labels = {"commit": "commit", "cpu": "processor", "cores": "cores", "python": "Python", "zookeeper": JAVA}
-    labels |= {"java": "Java", "etcd": "etcd", "pysyncobj": "PySyncObj", "note": "note"}
+    labels |= {"java": "Java", "etcd": "etcd", "pysyncobj": "PySyncObj"}
     rows = []
     for fact, label in labels.items():
         runs_by_value = defaultdict(list)
@@ -149,8 +149,7 @@ def setup_table(setups: Mapping[str, Mapping[str, Any]]) -> str:
             if fact in setup:
                 runs_by_value[str(setup[fact])].append(run)
         for value, runs in runs_by_value.items():
-            applies_to_all = len(runs_by_value) == 1 and fact != "note"
-            rows.append([label, value if applies_to_all else f"{value} (runs: {', '.join(runs)})"])
+            rows.append([label, value if len(runs_by_value) == 1 else f"{value} (runs: {', '.join(runs)})"])
     return table(["measured with", ""], rows)
 
 
