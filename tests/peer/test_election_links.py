@@ -29,7 +29,7 @@ from trioquorum.events import (
 )
 from trioquorum.limits import Limits
 from trioquorum.peer.election_links import ElectionMesh, Refusals, listen
-from trioquorum.peer.java import LOGGED_DIALS_MAX, STABLE_LINK_AGE_S
+from trioquorum.peer.mesh_peer import LOGGED_DIALS_MAX, STABLE_LINK_AGE_S
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from trioquorum.transport import Address, Link, Transports
