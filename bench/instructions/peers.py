@@ -14,7 +14,7 @@ from trioquorum.events import Events
 from trioquorum.limits import Limits
 from trioquorum.metrics import Metrics
 from trioquorum.pipeline.auth import Authentication
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import FRAME_BYTES, LeaderService
 from trioquorum.pipeline.learner import LearnerReceiver, LearnerService
 from trioquorum.pipeline.learner_effects import LearnerEffects
@@ -59,7 +59,7 @@ class Peer:
 
     service: Service
 
-    def __init__(self, sid: int, ready: list[Client]) -> None:
+    def __init__(self, sid: int, ready: list[ClientState]) -> None:
         """Clients that have replies to send are appended to ``ready``."""
         limits, stats, disk, clock = Limits(), ServerStats(), MemoryDisk(), STOPPED_CLOCK
         events = Events()
@@ -97,7 +97,7 @@ class Peer:
             wall_ms=options.wall_ms,
         )
 
-    def resume(self, client: Client) -> None:
+    def resume(self, client: ClientState) -> None:
         """Implement ``Driver.resume``: process the requests that were deferred while ``client`` was held."""
         assert isinstance(client, Connection)
         client.resume()
@@ -108,7 +108,7 @@ class LeaderPeer(Peer):
 
     service: LeaderService
 
-    def __init__(self, size: int, ready: list[Client]) -> None:
+    def __init__(self, size: int, ready: list[ClientState]) -> None:
         super().__init__(LEADER_ID, ready)
         members = [Member(LEADER_ID + n, "memory://nowhere", "memory://nowhere") for n in range(size)]
         machine = Leader(LEADER_ID, QuorumConfig(members), epoch=EPOCH)
@@ -131,7 +131,7 @@ class LeaderPeer(Peer):
 class FollowerPeer(Peer):
     """A follower that has synchronized with ``leader``."""
 
-    def __init__(self, sid: int, leader: LeaderPeer, ready: list[Client]) -> None:
+    def __init__(self, sid: int, leader: LeaderPeer, ready: list[ClientState]) -> None:
         super().__init__(sid, ready)
         db, _, _, stats, events = self.service_arguments
         inbound, self._outbound = Link(), Link()
@@ -165,7 +165,7 @@ class Ensemble:
     """``size`` peers and ``clients`` connections, which are spread over the peers, followers first."""
 
     def __init__(self, size: int, clients: int) -> None:
-        self._ready: list[Client] = []
+        self._ready: list[ClientState] = []
         leader = LeaderPeer(size, self._ready)
         self.peers: list[Peer] = [*(FollowerPeer(LEADER_ID + n, leader, self._ready) for n in range(1, size)), leader]
         self._hosts = [self.peers[number % size] for number in range(clients)]

@@ -84,7 +84,7 @@ MODULES: Final = (
 )
 """The modules on the per-request path that need neither tasks nor generated code."""
 
-SUBCLASSED: Final = frozenset({"Client", "Connection", "NowaitFile"})
+SUBCLASSED: Final = frozenset({"ClientState", "Connection", "NowaitFile"})
 BASES: Final = frozenset({"Enum", "Generic", "IntEnum", "IntFlag", "NamedTuple", "Protocol", "TrioquorumError", "dict"})
 PLAIN: Final = ["msgspec.Struct", "gc=False"]
 BOUND: Final = frozenset(

@@ -13,7 +13,7 @@ from tests.tools.monitor.test_status import Answers, answer, serving
 from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.sampling import MemberProbe, Sampler
 from trioquorum.admin.settings import AdminLimits
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.events import Event, MemberSeen
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address
@@ -36,7 +36,7 @@ async def looked(tmp_path: Path, said: Answers, host: str = "127.0.0.1", *, own_
         me = msgspec.structs.replace(told.peers[0], client=client) if own_too else told.peers[0]
         told = msgspec.structs.replace(told, peers=(me, java, told.peers[2]))
         hub = Hub(AdminLimits(), lambda: 0)
-        lookout = MemberProbe(hub, PeerState(told, trio.current_time, lambda: 0), seen.append)
+        lookout = MemberProbe(hub, ObservedPeer(told, trio.current_time, lambda: 0), seen.append)
         await lookout.probe()
         assert seen == []
         with hub.open_page():
@@ -67,7 +67,7 @@ async def test_malformed_srvr_response_is_tolerated(tmp_path: Path, zxid: str) -
 async def test_loaded_transactions_are_not_counted_as_commits(tmp_path: Path, autojump_clock, monkeypatch) -> None:
     hub, samples = Hub(AdminLimits(), lambda: 0), []
     monkeypatch.setattr(Hub, "add_sample", lambda _, sample: samples.append(sample))
-    state = PeerState(config(tmp_path), trio.current_time, lambda: 0)
+    state = ObservedPeer(config(tmp_path), trio.current_time, lambda: 0)
     database = await load(MemoryDisk())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Sampler(hub, state, lambda _: lambda: None).run)

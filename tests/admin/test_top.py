@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from tests.admin.test_commands import Administered
 from tests.kit.launcher import wait_until
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.admin.top import KEYS_KEPT, SLOW_REQUESTS_MAX, TRIM_THRESHOLD, RequestSampler
 from trioquorum.cli import app
 from trioquorum.config import standalone
@@ -73,7 +73,7 @@ def request(op: int, path: str) -> bytes:
 
 def looking(tmp_path: Path) -> tuple[RequestSampler, list[float]]:
     now = [100.0]
-    state = PeerState(standalone(tmp_path), lambda: now[0], lambda: 0)
+    state = ObservedPeer(standalone(tmp_path), lambda: now[0], lambda: 0)
     return RequestSampler(state, lambda: now[0]), now
 
 

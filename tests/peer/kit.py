@@ -12,7 +12,7 @@ from tests.zab.election_world import members
 from trioquorum.errors import ConnectFailed
 from trioquorum.events import Event, Events, LinkDown, LinkUp
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.transport import Address, Link, Listener, Transports
 from trioquorum.wire.election import Notification, PeerState
@@ -121,7 +121,7 @@ class Ensemble(Net):
     def __init__(self, voters: Iterable[int], observers: Iterable[int] = ()) -> None:
         self.config = QuorumConfig(members(voters, observers))
         super().__init__(self.config.members)
-        self.elections: dict[int, Elections] = {}
+        self.elections: dict[int, ElectionDriver] = {}
         self.zxids = dict.fromkeys(self.sids, 0)
         self.results: dict[int, tuple[PeerState, Vote]] = {}
         self.elected_at: dict[int, float] = {}
@@ -130,7 +130,7 @@ class Ensemble(Net):
 
     async def _run(self, sid: int, *, task_status: trio.TaskStatus[None]) -> None:
         machine = Election(sid, self.config)
-        self.elections[sid] = elections = Elections(
+        self.elections[sid] = elections = ElectionDriver(
             machine, partial(self.mesh, sid), Events(self.events[sid].append), on_config=self._take_config
         )
         self.meshes[sid] = elections.mesh

@@ -19,7 +19,7 @@ from trioquorum.errors import Code
 from trioquorum.events import Event, LearnerSyncing
 from trioquorum.limits import Limits
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.following import Following
 from trioquorum.peer.frame_queue import FrameQueue
 from trioquorum.testing import MemoryEnsemble, open_ensemble
@@ -111,7 +111,7 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
         members=SimpleNamespace(committed=QuorumConfig(())),
         stats=None,
     )
-    following = Following(cast("PeerContext", peer), cast("Elections", None), Vote(2, 0, 1, 0), observer=False)
+    following = Following(cast("PeerContext", peer), cast("ElectionDriver", None), Vote(2, 0, 1, 0), observer=False)
     packets = [QuorumPacket(PacketType.REQUEST, number, bytes(MEGABYTE)) for number in range(ENOUGH)]
     following._send_all(packets)
     sent: list[bytes] = []

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from tests.peer.kit import Ensemble, Unreachable, address, note
 from trioquorum.events import Elected, Events, LinkDown, LinkUp, RoundStarted, VoteHeard
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
@@ -311,7 +311,7 @@ async def test_receive_timeout_redials_all_peers(nursery: trio.Nursery, autojump
     transports = Transports(memory=net.network.transport("p1"), nowhere=Unreachable(dials))
     there = {2: Address("nowhere", "p2")}
     mesh = partial(ElectionMesh, 1, there, address(1), transports, net.limits, Events(), 5000, random.Random(1))
-    elections = Elections(Election(1, net.config), mesh, Events())
+    elections = ElectionDriver(Election(1, net.config), mesh, Events())
     await nursery.start(elections.mesh.run)
     await nursery.start(elections.run)
     with trio.move_on_after(10):
@@ -322,7 +322,7 @@ async def test_receive_timeout_redials_all_peers(nursery: trio.Nursery, autojump
 
 async def test_election_can_restart_after_cancellation(nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     net = Ensemble((1, 2))
-    elections = Elections(Election(1, net.config), partial(net.mesh, 1), Events(net.events[1].append))
+    elections = ElectionDriver(Election(1, net.config), partial(net.mesh, 1), Events(net.events[1].append))
     await nursery.start(elections.mesh.run)
     await nursery.start(elections.run)
     with trio.move_on_after(5):
@@ -396,7 +396,7 @@ async def test_election_over_tcp() -> None:
         events = Events(net.events[sid].append)
         own, transports, rng = addresses[sid], Transports(tcp=TcpTransport()), random.Random(sid)
         mesh = partial(ElectionMesh, sid, addresses, own, transports, net.limits, events, 5000, rng)
-        elections = Elections(Election(sid, net.config), mesh, events)
+        elections = ElectionDriver(Election(sid, net.config), mesh, events)
         async with trio.open_nursery() as nursery:
             await nursery.start(elections.mesh.run)
             await nursery.start(elections.run)

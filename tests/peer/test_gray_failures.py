@@ -30,7 +30,7 @@ from trioquorum.events import (
     VotersUnreached,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.history_transfer import CONNECT_TIMEOUT_S
 from trioquorum.peer.leadership import Leadership
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
@@ -164,13 +164,13 @@ async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> N
 def all_stats(monkeypatch):
     """The statistics of every peer that starts during the test."""
     found = []
-    watch_links = Elections.watch_links
+    watch_links = ElectionDriver.watch_links
 
     async def record_stats(self, stats, tick_s):
         found.append(stats)
         await watch_links(self, stats, tick_s)
 
-    monkeypatch.setattr(Elections, "watch_links", record_stats)
+    monkeypatch.setattr(ElectionDriver, "watch_links", record_stats)
     return found
 
 

@@ -8,7 +8,7 @@ from tests.kit.frame_client import Raw, session
 from tests.kit.raw_clients import exists, request
 from tests.tree.kit import at, create, set_acl, set_data
 from trioquorum.errors import Code
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.reads import refusal
 from trioquorum.testing import open_ensemble
 from trioquorum.tree.data_tree import DataTree
@@ -40,7 +40,7 @@ def test_local_rejection_covers_only_writes_forbidden_by_local_tree(op, body, co
     tree = DataTree()
     tree.create("/shut", b"", [Acl(Perm.READ, "world", "anyone")], 0, -1, 1, 1)
     payload = REQUEST_HEADER.pack(1, op) + (body if isinstance(body, bytes) else body.encode())
-    assert refusal(tree, Client(SimpleNamespace(), "", [], 0.0), op, payload, DEFAULT_RULES) is code
+    assert refusal(tree, ClientState(SimpleNamespace(), "", [], 0.0), op, payload, DEFAULT_RULES) is code
 
 
 async def test_malformed_read_gets_one_error_reply_and_the_session_continues(autojump_clock):

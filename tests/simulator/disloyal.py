@@ -7,7 +7,7 @@ import trio
 
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.testing import MemoryEnsemble, MemoryPeer
 from trioquorum.transport import Transports
@@ -25,7 +25,7 @@ async def run_disloyal_voter(ensemble: MemoryEnsemble, peer: MemoryPeer) -> None
     silent = Events()
     rng = random.Random(peer.id)
     mesh = partial(ElectionMesh, peer.id, addresses, own, transports, Limits(), silent, 5000, rng)
-    elections = Elections(Election(peer.id, config.quorum_config()), mesh, silent)
+    elections = ElectionDriver(Election(peer.id, config.quorum_config()), mesh, silent)
     async with trio.open_nursery() as nursery:
         await nursery.start(elections.mesh.run)
         await nursery.start(elections.run)

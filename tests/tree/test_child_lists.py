@@ -8,7 +8,7 @@ import pytest
 from tests.tree.kit import slow
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.limits import SLICE_READ_NODES
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.reads import READ_HANDLERS
 from trioquorum.pipeline.service import send_large_reply
 from trioquorum.tree import reads
@@ -61,7 +61,7 @@ def test_cached_list_checks_acl_and_returns_current_stat():
 def test_readers_share_one_cached_list(op):
     tree = tree_with(SLICE_READ_NODES + 1)
     expected = reply(1, 5, 0, slow(tree, op, "/p"))
-    herd = [Client(SimpleNamespace(output_ready=lambda client: None), "", [], 0.0) for _ in range(3)]
+    herd = [ClientState(SimpleNamespace(output_ready=lambda client: None), "", [], 0.0) for _ in range(3)]
     for client in herd:
         send_large_reply(
             client, 1, 5, READ_HANDLERS[op](tree, client, bytes(8) + PathWatchRequest("/p", True).encode())

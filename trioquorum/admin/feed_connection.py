@@ -22,7 +22,7 @@ from trioquorum.admin.feed import (
     TaskInfo,
 )
 from trioquorum.admin.settings import AdminLimits
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.four_letter import refusal
 from trioquorum.tree.acl import identity_names
@@ -35,7 +35,7 @@ class PageTask:
         self,
         connection: WebSocketConnection,
         hub: Hub,
-        state: PeerState,
+        state: ObservedPeer,
         limits: AdminLimits,
         past: EventFile,
         clients: Callable[[], feed.Clients | feed.Problem],

@@ -5,7 +5,7 @@ import ssl
 
 import trio
 
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.errors import PeerProtocolError
 from trioquorum.server.tls.clients import identify_client
 from trioquorum.server.tls.contexts import Certificates
@@ -13,7 +13,7 @@ from trioquorum.server.tls.handshake import describe_tls_error
 
 
 async def accept_tls(
-    certificates: Certificates, timeout_s: float, state: PeerState, stream: trio.abc.Stream, ip: str
+    certificates: Certificates, timeout_s: float, state: ObservedPeer, stream: trio.abc.Stream, ip: str
 ) -> tuple[trio.abc.Stream, str] | None:
     """Return the encrypted stream of a client at ``ip``, and the subject of its certificate, empty if it has none.
 

@@ -19,7 +19,7 @@ from trioquorum.admin.feed import (
     MemberInfo,
     Sample,
 )
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.client.four_letter import four_letter_word, read_srvr
 from trioquorum.events import Committed, Event, MemberSeen, Proposed
 from trioquorum.metrics import Summary
@@ -45,7 +45,9 @@ LATENCIES_MAX: Final = 4096
 class Sampler:
     """Periodically samples the metrics of one peer for the feed."""
 
-    def __init__(self, hub: Hub, state: PeerState, subscribe: Callable[[Callable[[Event], None]], Callable[[], None]]):
+    def __init__(
+        self, hub: Hub, state: ObservedPeer, subscribe: Callable[[Callable[[Event], None]], Callable[[], None]]
+    ):
         """``subscribe`` registers a listener for the peer's events, and returns a function that removes it."""
         self._hub = hub
         self._state = state
@@ -215,7 +217,7 @@ PROBE_INTERVAL_S: Final = 2.0
 class MemberProbe:
     """Probes members without an admin port while a page is open; ``emit`` gets an event for each change."""
 
-    def __init__(self, hub: Hub, state: PeerState, emit: Callable[[Event], object]) -> None:
+    def __init__(self, hub: Hub, state: ObservedPeer, emit: Callable[[Event], object]) -> None:
         self._hub = hub
         self._state = state
         self._emit = emit

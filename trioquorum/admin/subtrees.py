@@ -21,7 +21,7 @@ from trioquorum.admin.http import CommandFailed, Head
 from trioquorum.admin.identities import Authenticator
 from trioquorum.admin.port import Endpoint
 from trioquorum.admin.settings import AdminLimits
-from trioquorum.admin.state import PeerState
+from trioquorum.admin.state import ObservedPeer
 from trioquorum.bulk import operations
 from trioquorum.bulk.export_format import decode_export, encode_export
 from trioquorum.bulk.preflight import OperationRefused, check_deletion
@@ -80,7 +80,7 @@ class Subtrees:
     """Serves the ``/subtree`` WebSocket."""
 
     def __init__(
-        self, inside: AdminTransport, limits: AdminLimits, peer_limits: Limits, state: PeerState, auth: Authenticator
+        self, inside: AdminTransport, limits: AdminLimits, peer_limits: Limits, state: ObservedPeer, auth: Authenticator
     ) -> None:
         self._auth = auth
         self._state = state

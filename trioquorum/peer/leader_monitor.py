@@ -8,7 +8,7 @@ import trio
 from trioquorum.errors import NotHandedOver, RoleEnded
 from trioquorum.events import LeaderIsFar, LeaderIsSlow, LeaderLacksCapacity, OwnLogHangs
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.handover import HandoverDriver
 from trioquorum.peer.learner_master import LearnerPort
 from trioquorum.zab.leader import Leader
@@ -32,7 +32,12 @@ class LeaderMonitor:
     """Hands over when only the leader is degraded. A healthy leader sends no packet and runs no timer for this."""
 
     def __init__(
-        self, context: PeerContext, elections: Elections, port: LearnerPort, machine: Leader, driver: HandoverDriver
+        self,
+        context: PeerContext,
+        elections: ElectionDriver,
+        port: LearnerPort,
+        machine: Leader,
+        driver: HandoverDriver,
     ) -> None:
         self._context = context
         self._elections = elections

@@ -43,7 +43,7 @@ from trioquorum.events import (
 )
 from trioquorum.host_names import resolve_host
 from trioquorum.peer.dynamic_file import ConfigFiles
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.server.client_ports import ClientPorts
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.provenance import Origin
@@ -73,7 +73,7 @@ class Members:
         self._written = config
         self._stored = stored
         self._events = events
-        self._listeners: tuple[Elections, ClientPorts] | None = None
+        self._listeners: tuple[ElectionDriver, ClientPorts] | None = None
         self._received: QuorumConfig | None = None
         self._config_received = trio.Event()
         self._name: str | None = None
@@ -304,7 +304,7 @@ class Members:
 
     # Propagating changes
 
-    def attach(self, elections: Elections, ports: ClientPorts) -> None:
+    def attach(self, elections: ElectionDriver, ports: ClientPorts) -> None:
         """Keep ``elections`` and ``ports`` updated with every membership change from now on."""
         self._listeners = elections, ports
         self._propagate()

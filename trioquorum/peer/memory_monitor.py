@@ -26,7 +26,7 @@ import trio
 
 from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull, MemoryUsedElsewhere, ReplicaMemoryLow
 from trioquorum.limits import memory_reserve
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.polling.timers import sleep_aligned
@@ -252,7 +252,7 @@ class ClientShedder:
         service.flush()
 
 
-def _retained_bytes(clients: list[Client], tree: DataTree) -> list[tuple[int, Client]]:
+def _retained_bytes(clients: list[ClientState], tree: DataTree) -> list[tuple[int, ClientState]]:
     """Estimate the memory of each client's watches and unread replies.
 
     The largest outbox is left to ``client_outbox_bytes_cut``: deleting a huge directory begins with listing it.

@@ -18,7 +18,7 @@ import msgspec
 
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.events import Audited, Events
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.tree.acl import Identity, redacted
 from trioquorum.wire.client import REQUEST_HEADER, decode_multi
 from trioquorum.wire.jute import Record
@@ -97,12 +97,12 @@ class Audit:
                 result="success",
             )
 
-    def submitted(self, client: Client, op: int, xid: int, payload: bytes) -> None:
+    def submitted(self, client: ClientState, op: int, xid: int, payload: bytes) -> None:
         """Record a write that is sent to the leader. ``payload`` is the request, including its header."""
         if op in _OPERATION_NAMES:
             self._outstanding.setdefault(client.session, {}).setdefault(xid, []).append(_describe(client, op, payload))
 
-    def refused(self, client: Client, op: int, payload: bytes) -> None:
+    def refused(self, client: ClientState, op: int, payload: bytes) -> None:
         """Log a write that this peer rejected without sending it to the leader."""
         if op in _OPERATION_NAMES:
             self._log_failure(_describe(client, op, payload))
@@ -191,7 +191,7 @@ def _escape(value: str) -> str:
     return value if value.isprintable() else value.translate(_ESCAPES)
 
 
-def _describe(client: Client, op: int, payload: bytes) -> _Write:
+def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
     """Extract the audited fields of a request, so that its data is not retained."""
     try:
         parts = decode_multi(payload, REQUEST_HEADER.size) if op == Op.MULTI else [(op, _request(op, payload))]

@@ -20,7 +20,7 @@ from typing import Final
 
 from trioquorum.config.security import DIGEST_ALGORITHMS, AuthSettings
 from trioquorum.errors import Code, PeerProtocolError, TrioquorumError
-from trioquorum.pipeline.connection_state import Client, SaslServer
+from trioquorum.pipeline.connection_state import ClientState, SaslServer
 from trioquorum.pipeline.kerberos import acceptor
 from trioquorum.tree.acl import SUPER, AclRules, Identity, digest_id
 from trioquorum.wire.client import REQUEST_HEADER, reply
@@ -90,11 +90,11 @@ class Authentication:
             known.append(SUPER)
         return known
 
-    def admits(self, client: Client) -> bool:
+    def admits(self, client: ClientState) -> bool:
         """Return whether the client has authenticated with a required scheme, or none is required."""
         return not self.required or any(scheme in self.required for scheme, _ in client.auth)
 
-    def prove(self, client: Client, op: int, xid: int, payload: bytes) -> None:
+    def prove(self, client: ClientState, op: int, xid: int, payload: bytes) -> None:
         """Handle an addauth or SASL request. The reply is sent immediately, ahead of any queued requests."""
         try:
             if op == Op.AUTH:
@@ -104,7 +104,7 @@ class Authentication:
         except PeerProtocolError:
             client.send(reply(xid, 0, Code.MARSHALLINGERROR))
 
-    def _addauth(self, client: Client, xid: int, payload: bytes) -> None:
+    def _addauth(self, client: ClientState, xid: int, payload: bytes) -> None:
         """Handle an addauth request.
 
         The connection is closed for an unknown scheme, for invalid credentials, and if ``IDENTITIES_MAX`` or
@@ -123,7 +123,7 @@ class Authentication:
             return
         client.send(reply(xid, 0, Code.OK))
 
-    def _sasl(self, client: Client, xid: int, payload: bytes) -> None:
+    def _sasl(self, client: ClientState, xid: int, payload: bytes) -> None:
         """Handle the next token of a SASL exchange."""
         request, _ = SaslToken.decode_from(payload, BODY_OFFSET)
         answer = None
@@ -165,7 +165,7 @@ class Authentication:
             proved.append(SUPER)
         return proved
 
-    def guard(self, take: Callable[[Client, bytes], None], client: Client, payload: bytes) -> None:
+    def guard(self, take: Callable[[ClientState, bytes], None], client: ClientState, payload: bytes) -> None:
         """Pass a request to ``take`` if the client is authenticated or is authenticating; otherwise reject it."""
         if (
             self.admits(client)
@@ -176,7 +176,7 @@ class Authentication:
         else:
             self.refuse(client, payload)
 
-    def refuse(self, client: Client, payload: bytes) -> None:
+    def refuse(self, client: ClientState, payload: bytes) -> None:
         """Reject a request of an unauthenticated client, and close its connection."""
         xid, _ = REQUEST_HEADER.unpack_from(payload)
         client.send(reply(xid, 0, Code.SESSIONCLOSEDREQUIRESASLAUTH))
@@ -212,7 +212,7 @@ class _FailedLogin:
         raise SaslFailed(self._reason)
 
 
-def _add(client: Client, proved: Sequence[Identity]) -> None:
+def _add(client: ClientState, proved: Sequence[Identity]) -> None:
     fresh = [identity for identity in dict.fromkeys(proved) if identity not in client.auth]
     if not fresh:
         return

@@ -16,7 +16,7 @@ THROTTLED_OP: Final = (1 << 32) + 2
 """Pseudo-opcode of a queued request that is still in the throttle. It is outside the range that clients can send."""
 
 
-class Client:
+class ClientState:
     """Connection state shared between the I/O driver and the role's service.
 
     ``waiting`` holds all unanswered requests in arrival order, as (opcode, xid, payload, arrival time), and only its
@@ -169,10 +169,10 @@ class Client:
 class Driver(Protocol):
     """Performs the I/O of client connections (``server/``). Its methods never block."""
 
-    def output_ready(self, client: Client) -> None:
+    def output_ready(self, client: ClientState) -> None:
         """Called when ``client.outbox`` becomes non-empty or ``client.closing`` is set."""
 
-    def resume(self, client: Client) -> None:
+    def resume(self, client: ClientState) -> None:
         """Called when ``client.held`` is cleared: process deferred requests and resume reading."""
 
 
@@ -185,7 +185,7 @@ class SaslServer(Protocol):
         """Return the challenge for a client's token. Raises ``SaslFailed``."""
 
 
-def ensure_queue(client: Client) -> deque[tuple[int, int, bytes, float]]:
+def ensure_queue(client: ClientState) -> deque[tuple[int, int, bytes, float]]:
     """Return the client's ``waiting`` queue for appending, allocating it on first use."""
     if client.waiting is EMPTY_QUEUE:
         client.waiting = deque()

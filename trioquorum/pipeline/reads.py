@@ -10,7 +10,7 @@ from struct import error as struct_error
 from typing import Final
 
 from trioquorum.errors import Code, NeedsSlicing, PeerProtocolError, RequestFailed
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.tree import reads
 from trioquorum.tree.acl import AclRules, check_acl, fixup_acl
 from trioquorum.tree.child_lists import SharedList
@@ -47,26 +47,26 @@ SHARED_BYTES_MIN: Final = 8 << 10
 """From this size on, a child list is sent from the cache instead of being copied into each reply."""
 
 ReplyBody = NodeRecord | SharedList
-Answer = Callable[[DataTree, Client, bytes], ReplyBody]
+Answer = Callable[[DataTree, ClientState, bytes], ReplyBody]
 
 
-def _exists(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _exists(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     path, watch = decode_path_watch(payload, BODY_OFFSET)
     return reads.exists(tree, path, client.auth, client if watch else None)
 
 
-def _get_data(tree: DataTree, client: Client, payload: bytes) -> NodeRecord:
+def _get_data(tree: DataTree, client: ClientState, payload: bytes) -> NodeRecord:
     path, watch = decode_path_watch(payload, BODY_OFFSET)
     return reads.get_record(tree, path, client.auth, client if watch else None)
 
 
-def _get_children(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
+def _get_children(tree: DataTree, client: ClientState, payload: bytes) -> ReplyBody:
     path, watch = decode_path_watch(payload, BODY_OFFSET)
     names = reads.get_children(tree, path, client.auth, client if watch else None, tree.slice_read_nodes)
     return names if len(names) < SHARED_BYTES_MIN else SharedList(names, b"")
 
 
-def _get_children2(tree: DataTree, client: Client, payload: bytes) -> ReplyBody:
+def _get_children2(tree: DataTree, client: ClientState, payload: bytes) -> ReplyBody:
     path, watch = decode_path_watch(payload, BODY_OFFSET)
     names = reads.get_children(tree, path, client.auth, client if watch else None, tree.slice_read_nodes)
     stat = tree.nodes[path or ROOT].stat
@@ -86,7 +86,7 @@ def decode_path(payload: bytes) -> str | None:
     return PathRequest.decode_from(payload, BODY_OFFSET)[0].path
 
 
-def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _get_acl(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     request, end = PathRequest.decode_from(payload, BODY_OFFSET)
     reply = reads.get_acl(tree, request.path, client.auth)
     if payload[end:] == TYPE_QUERY:
@@ -94,40 +94,40 @@ def _get_acl(tree: DataTree, client: Client, payload: bytes) -> bytes:
     return reply
 
 
-def _defer_to_slices(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _defer_to_slices(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     """Defer the request to ``SlicedReplies``."""
     raise NeedsSlicing
 
 
-def _add_watch(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _add_watch(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.add_watch(tree, request.path, request.type, client)
 
 
-def _check_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _check_watches(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.check_watches(tree, request.path, request.type, client)
 
 
-def _remove_watches(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _remove_watches(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     request, _ = PathTypeRequest.decode_from(payload, BODY_OFFSET)
     return reads.remove_watches(tree, request.path, request.type, client)
 
 
-def _who_am_i(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _who_am_i(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     del tree, payload
     # In a digest id, the user name precedes the hash.
     users = [ClientInfo(scheme, who.split(":")[0] if scheme == "digest" else who) for scheme, who in client.auth]
     return WhoAmIResponse(users).encode()
 
 
-def _sync(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _sync(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     """Answer a sync. On the leader it waits only for the session's earlier requests (§20.4)."""
     del tree, client
     return encode_text(decode_path(payload))
 
 
-def _ping(tree: DataTree, client: Client, payload: bytes) -> bytes:
+def _ping(tree: DataTree, client: ClientState, payload: bytes) -> bytes:
     del tree, client, payload
     return b""
 
@@ -174,7 +174,7 @@ _REQUIRED_PERMS: Final[dict[int, Perm]] = {
 }
 
 
-def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclRules) -> Code:
+def refusal(tree: DataTree, client: ClientState, op: int, payload: bytes, rules: AclRules) -> Code:
     """Check a write against the local tree. Return NOAUTH or INVALIDACL, or OK if the leader must decide."""
     try:
         path = _acl_path(client, op, payload, rules)
@@ -188,7 +188,7 @@ def refusal(tree: DataTree, client: Client, op: int, payload: bytes, rules: AclR
     return Code.OK
 
 
-def _acl_path(client: Client, op: int, payload: bytes, rules: AclRules) -> str | None:
+def _acl_path(client: ClientState, op: int, payload: bytes, rules: AclRules) -> str | None:
     """Return the path whose ACL governs a write, or ``None`` if there is nothing to check."""
     if op in (Op.CREATE, Op.CREATE2):
         create, _ = CreateRequest.decode_from(payload, BODY_OFFSET)

@@ -20,7 +20,7 @@ import trio
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.config.settings import FOUR_LETTER_WORDS, DefaultWords, Settings
 from trioquorum.metrics import flatten
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
@@ -174,7 +174,7 @@ def statistics(shared: ClientSide, service: Service, *, list_clients: bool) -> I
     yield f"\n{_state(shared, service, traffic)}"
 
 
-def brief(client: Client) -> str:
+def brief(client: ClientState) -> str:
     """Format the start of a connection's line: its address, interest set and packet counts."""
     traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
     ready = 0 if client.closing or not client.session else 1
@@ -519,7 +519,7 @@ def connections(shared: ClientSide, service: Service) -> Iterator[str]:
     yield "\n"
 
 
-def _session(shared: ClientSide, client: Client) -> str:
+def _session(shared: ClientSide, client: ClientState) -> str:
     if not client.session:
         return ""
     traffic = total([client.traffic] if client.before is None else [client.before, client.traffic])
@@ -670,7 +670,7 @@ def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
 
 
 def _watcher_session(watcher: Watcher) -> str:
-    return hexadecimal(watcher.session) if isinstance(watcher, Client) else "0x0"
+    return hexadecimal(watcher.session) if isinstance(watcher, ClientState) else "0x0"
 
 
 # -- The table of words ------------------------------------------------------------------------------------------------

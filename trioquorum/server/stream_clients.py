@@ -13,7 +13,7 @@ from typing import Final, Protocol, runtime_checkable
 import trio
 
 from trioquorum.errors import ConfigError, LinkClosed, PeerProtocolError
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.service import Service
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.connection import Connection
@@ -158,7 +158,7 @@ class LinkClients:
         if self._service is not None:
             self._service.flush()
 
-    def output_ready(self, client: Client) -> None:
+    def output_ready(self, client: ClientState) -> None:
         """Wake the writer. A closing connection gets a deadline, in case the writer is blocked."""
         assert isinstance(client, LinkClient)
         client.writable.set()
@@ -169,7 +169,7 @@ class LinkClients:
         """Return the deadline for a closing connection to read more of its final replies."""
         return trio.current_time() + self._limits.client_stuck_ms / 1000
 
-    def resume(self, client: Client) -> None:
+    def resume(self, client: ClientState) -> None:
         """Resume reading from a client that the service has released."""
         assert isinstance(client, LinkClient)
         client.resume()

@@ -12,7 +12,7 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import LinkClosed
 from trioquorum.events import Events
-from trioquorum.peer.electing import Elections
+from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.testing import MemoryEnsemble
@@ -100,7 +100,7 @@ class Raw:
 class RawLeader:
     """A scripted leader that has been elected and listens for learners."""
 
-    def __init__(self, ensemble: MemoryEnsemble, sid: int, listener: Listener, elections: Elections) -> None:
+    def __init__(self, ensemble: MemoryEnsemble, sid: int, listener: Listener, elections: ElectionDriver) -> None:
         self._ensemble = ensemble
         self._sid = sid
         self._listener = listener
@@ -182,7 +182,7 @@ async def ack_epoch(raw: Raw, last_zxid: int, current_epoch: int) -> None:
 
 
 @asynccontextmanager
-async def _elections(ensemble: MemoryEnsemble, config: ServerConfig, version: int = 0) -> AsyncIterator[Elections]:
+async def _elections(ensemble: MemoryEnsemble, config: ServerConfig, version: int = 0) -> AsyncIterator[ElectionDriver]:
     me = config.me
     assert me is not None
     ensemble.safety.by_hand(me.id)
@@ -190,7 +190,7 @@ async def _elections(ensemble: MemoryEnsemble, config: ServerConfig, version: in
     transports = _transports(ensemble, me.id)
     mesh = partial(ElectionMesh, me.id, others, me.election, transports, config.limits, Events(), 5000, Random(me.id))
     election = Election(me.id, QuorumConfig(config.quorum_config().members.values(), version))
-    elections = Elections(election, mesh, Events())
+    elections = ElectionDriver(election, mesh, Events())
     async with trio.open_nursery() as nursery:
         await nursery.start(elections.mesh.run)
         await nursery.start(elections.run)

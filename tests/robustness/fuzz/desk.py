@@ -12,7 +12,7 @@ from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
 from trioquorum.metrics import Metrics
 from trioquorum.pipeline.auth import Authentication
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.options import ServiceOptions
 from trioquorum.pipeline.stats import ServerStats
@@ -83,10 +83,10 @@ class Desk:
     def _note(self, event: Event) -> None:
         self.seen.append(event)
 
-    def output_ready(self, client: Client) -> None:
+    def output_ready(self, client: ClientState) -> None:
         """Implement ``Driver.output_ready`` by leaving the output in the outbox."""
 
-    def resume(self, client: Client) -> None:
+    def resume(self, client: ClientState) -> None:
         """Implement ``Driver.resume``: continue reading from ``client``."""
         assert isinstance(client, Connection)
         client.resume()

@@ -14,7 +14,7 @@ from trioquorum.client.core import Core, Effect, Request
 from trioquorum.client.recipes import ReadWriteLock, TreeCache, places
 from trioquorum.client.session import Session
 from trioquorum.pipeline import slices
-from trioquorum.pipeline.connection_state import Client
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.pipeline.service import Service
@@ -37,19 +37,19 @@ BEFORE: Final = "a watch event precedes the reply that shows the change"
     seeds=4,
 )
 def event_behind_the_reply(patch: pytest.MonkeyPatch) -> None:
-    real = Client.send
-    late: dict[Client, list[bytes]] = {}
+    real = ClientState.send
+    late: dict[ClientState, list[bytes]] = {}
 
-    def notify(self: Client, event_type: int, path: str, zxid: int) -> None:
+    def notify(self: ClientState, event_type: int, path: str, zxid: int) -> None:
         late.setdefault(self, []).append(event_frame(event_type, path, zxid))
 
-    def send(self: Client, frame: bytes) -> None:
+    def send(self: ClientState, frame: bytes) -> None:
         real(self, frame)
         for event in late.pop(self, ()):
             real(self, event)
 
-    patch.setattr(Client, "notify", notify)
-    patch.setattr(Client, "send", send)
+    patch.setattr(ClientState, "notify", notify)
+    patch.setattr(ClientState, "send", send)
 
 
 @mutant(
@@ -81,7 +81,7 @@ def watch_tells_again(patch: pytest.MonkeyPatch) -> None:
 def read_overtakes_a_write_of_its_session(patch: pytest.MonkeyPatch) -> None:
     real = Service.request
 
-    def request(self: Service, client: Client, payload: bytes) -> None:
+    def request(self: Service, client: ClientState, payload: bytes) -> None:
         xid, op = REQUEST_HEADER.unpack_from(payload)
         if op in (Op.GET_DATA, Op.EXISTS):
             self._answer(client, op, xid, payload)
@@ -117,7 +117,7 @@ def sync_overtakes_what_is_gathered(patch: pytest.MonkeyPatch) -> None:
 def reply_before_the_commit(patch: pytest.MonkeyPatch) -> None:
     real = Service.request
 
-    def request(self: Service, client: Client, payload: bytes) -> None:
+    def request(self: Service, client: ClientState, payload: bytes) -> None:
         real(self, client, payload)
         if client.waiting and client.waiting[0][0] == Op.SET_DATA and len(client.waiting) == 1:
             _, xid, _, _ = client.waiting.popleft()
