@@ -14,8 +14,9 @@
 ``protections/``
     Logins, TLS, the audit log, four-letter words and file permissions, crossed with every address and way of starting.
 ``protocol/``
-    The model checker (``explorer``), stories as text files (``scripts``), ``recovery`` and ``reconfig`` on whole
-    ensembles, and the scenarios of ZooKeeper's own server tests (``upstream``).
+    The model checker (``explorer``), stories as text files (``scripts``), whole ensembles in memory
+    (``recovery``, ``reconfig``, and ``ensembles`` for the other features), and the scenarios of ZooKeeper's own server
+    tests (``upstream``).
 ``robustness/``
     Mutated bytes (``fuzz``), and clients and peers that violate the protocol (``hostile``).
 """

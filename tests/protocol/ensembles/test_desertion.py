@@ -4,7 +4,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.simulator.disloyal import run_disloyal_voter
+from tests.protocol.ensembles.disloyal import run_disloyal_voter
 from tests.simulator.kit import events_of
 from trioquorum.config import Settings
 from trioquorum.events import RoundStarted, StateChanged

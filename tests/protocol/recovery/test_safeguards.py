@@ -10,6 +10,7 @@ import pytest
 
 from tests.kit.patches import count_patches
 from tests.peer import test_linearizable_sync as confirmation
+from tests.protocol.ensembles import test_full_disk as full_disk
 from tests.protocol.explorer.safeguards import wrap
 from tests.protocol.recovery import (
     test_interruptions as interruptions,
@@ -20,7 +21,6 @@ from tests.protocol.recovery import (
 )
 from tests.protocol.recovery.disks import disk_states
 from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, interpreted_only, stub
-from tests.simulator import test_full_disk as full_disk
 from tests.simulator.mutants import Mutant
 from trioquorum.peer import run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard

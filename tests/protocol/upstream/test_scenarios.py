@@ -23,7 +23,7 @@ CASES = "protocol/upstream/test_cases.py::"
 RAW_LEADER = "protocol/upstream/test_raw_leader.py::"
 RAW_LEARNER = "protocol/upstream/test_raw_learner.py::"
 ENSEMBLE = "testing/test_ensemble.py::"
-LOCAL = "simulator/test_local_sessions.py::"
+LOCAL = "protocol/ensembles/test_local_sessions.py::"
 RECONFIG = "protocol/reconfig/test_ensembles.py::"
 JOINING = "protocol/reconfig/test_crashes.py::"
 
@@ -92,8 +92,8 @@ ROWS: dict[int, Row] = {
     ),
     13: row(
         "a voter that looks again instead of following harms no quorum of others; without one the leader gives up",
-        "simulator/test_desertion.py::test_leader_with_quorum_ignores_disloyal_voter",
-        "simulator/test_desertion.py::test_leader_steps_down_when_its_voters_return_to_looking",
+        "protocol/ensembles/test_desertion.py::test_leader_with_quorum_ignores_disloyal_voter",
+        "protocol/ensembles/test_desertion.py::test_leader_steps_down_when_its_voters_return_to_looking",
     ),
     14: row(
         "what an abandoned leader logged is cut from it when it comes last; older sessions see one history",
@@ -219,13 +219,13 @@ ROWS: dict[int, Row] = {
     ),
     37: row(
         "at the last counter a new epoch begins; data and clients stay, again and again, also with restarts",
-        "simulator/test_rollover.py::test_ensemble_starts_new_epoch_on_zxid_rollover",
-        "simulator/test_rollover.py::test_standalone_server_starts_new_epoch_on_zxid_rollover",
+        "protocol/ensembles/test_rollover.py::test_ensemble_starts_new_epoch_on_zxid_rollover",
+        "protocol/ensembles/test_rollover.py::test_standalone_server_starts_new_epoch_on_zxid_rollover",
         TRAP.format("01-counter-wraps-into-the-epoch"),
     ),
     38: row(
         "who cannot write an epoch never serves, and keeps the one it had; an unfinished epoch file is recovered from",
-        "simulator/test_trust.py::test_peer_with_unwritable_epoch_never_serves",
+        "protocol/ensembles/test_trust.py::test_peer_with_unwritable_epoch_never_serves",
         "storage/test_epochs.py::test_load_initializes_epoch_files",
     ),
     # Requests and sessions
@@ -297,7 +297,7 @@ ROWS: dict[int, Row] = {
         "a log without a usable snapshot is refused unless an operator vouches for it; a wiped voter does not vote",
         "storage/test_provenance.py::test_log_without_snapshot_is_rejected",
         "storage/test_provenance.py::test_log_without_snapshot_loads_when_empty_snapshot_is_trusted",
-        "simulator/test_trust.py::test_wiped_and_lagging_voters_do_not_form_quorum",
+        "protocol/ensembles/test_trust.py::test_wiped_and_lagging_voters_do_not_form_quorum",
         TRAP.format("08-lost-snapshot-is-no-empty-database"),
     ),
     49: row(
@@ -357,17 +357,17 @@ ROWS: dict[int, Row] = {
     56: row(
         "an observer goes and comes back with the quorum; fed by a follower it keeps the order, its sessions go on",
         ENSEMBLE + "test_observer_serves_and_does_not_vote",
-        "simulator/test_observer_master.py::test_observer_session_reads_own_writes_and_syncs",
-        "simulator/test_observer_master.py::test_session_moves_between_observers_and_voters",
-        "simulator/test_observer_master.py::test_observer_session_survives_master_or_leader_loss",
-        "simulator/test_observer_master.py::test_observer_reconnects_when_master_returns",
+        "protocol/ensembles/test_observer_master.py::test_observer_session_reads_own_writes_and_syncs",
+        "protocol/ensembles/test_observer_master.py::test_session_moves_between_observers_and_voters",
+        "protocol/ensembles/test_observer_master.py::test_observer_session_survives_master_or_leader_loss",
+        "protocol/ensembles/test_observer_master.py::test_observer_reconnects_when_master_returns",
     ),
     57: row(
         "weighted groups decide by most of most of them; of two voters one goes on alone when its oracle says so",
         CASES + "test_hierarchical_quorum_needs_majority_of_groups",
         "zab/test_quorum.py::test_weights_apply_within_group",
-        "simulator/test_peer.py::test_oracle_lets_follower_take_over_alone",
-        "simulator/test_peer.py::test_single_voter_has_no_quorum_without_oracle_approval",
+        "protocol/ensembles/test_oracle.py::test_oracle_lets_follower_take_over_alone",
+        "protocol/ensembles/test_oracle.py::test_single_voter_has_no_quorum_without_oracle_approval",
     ),
     # What clients see
     58: row(
@@ -388,9 +388,9 @@ ROWS: dict[int, Row] = {
     60: row(
         "containers go when they are empty, TTL nodes when they are idle and childless, both by the leader alone",
         "tree/test_cleanup.py::test_emptied_containers_and_expired_ttl_nodes_are_sweepable",
-        "simulator/test_sweeping.py::test_emptied_and_unused_containers_are_deleted",
-        "simulator/test_sweeping.py::test_idle_childless_ttl_nodes_are_deleted",
-        "simulator/test_sweeping.py::test_client_delete_container_is_rejected",
+        "protocol/ensembles/test_sweeping.py::test_emptied_and_unused_containers_are_deleted",
+        "protocol/ensembles/test_sweeping.py::test_idle_childless_ttl_nodes_are_deleted",
+        "protocol/ensembles/test_sweeping.py::test_client_delete_container_is_rejected",
         "compatibility/interop/test_clean_up.py::test_containers_and_ttl_nodes_are_deleted",
     ),
     61: row(
@@ -399,15 +399,15 @@ ROWS: dict[int, Row] = {
         "tree/test_quotas.py::test_limit_only_warns_unless_hard_and_enforced",
         "tree/test_quotas.py::test_quota_check_in_multi_uses_pending_data",
         "tree/test_quotas.py::test_stats_track_subtree_count_and_bytes",
-        "simulator/test_quotas.py::test_hard_limits_are_enforced_on_every_peer",
+        "protocol/ensembles/test_quotas.py::test_hard_limits_are_enforced_on_every_peer",
     ),
     62: row(
         "the schemes and what each operation needs; super; ACLs are shown without secrets",
         "tree/test_prep.py::test_each_operation_requires_its_permission",
         "tree/test_acl.py::test_redaction_hides_only_password_hashes",
         "tree/test_acl.py::test_fixup_drops_duplicates_and_resolves_auth",
-        "simulator/test_early_acl.py::test_early_acl_check_rejects_without_transaction",
-        "simulator/test_early_acl.py::test_early_acl_check_respects_in_flight_set_acl",
+        "protocol/ensembles/test_early_acl.py::test_early_acl_check_rejects_without_transaction",
+        "protocol/ensembles/test_early_acl.py::test_early_acl_check_respects_in_flight_set_acl",
     ),
     63: row(
         "a peer without a quorum serves reads to who asks for that, refuses writes, and gives its clients back",
