@@ -1,6 +1,8 @@
 """Benchmark trioquorum, and compare it with ZooKeeper, other servers and its own earlier commits."""
 
+import importlib
 import resource
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -12,23 +14,16 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from bench import (
-    comparators,
-    distance as distances,
-    generate,
-    history as searched,
-    idle as idle_cost,
-    java,
-    machine,
-    memory as used_memory,
-    report as reports,
-)
-from bench.contest import Contest, Contestants, left_out
-from bench.instructions.command import instructions
-from bench.profiling import profile as profiling
-from bench.results import Lines, Results
-from bench.servers import Servers, Trioquorum, ZooKeepers, trioquorum_of
-from bench.workload import Workload, chosen, suites
+from bench.harness import generate, machine, report as reports
+from bench.harness.results import Lines, Results
+from bench.harness.workload import Workload, chosen, suites
+from bench.scenarios import distance as distances, history as searched, idle as idle_cost, memory as used_memory
+from bench.scenarios.contest import Contest, Contestants, left_out
+from bench.scenarios.instructions.command import instructions
+from bench.scenarios.production.command import production
+from bench.scenarios.profiling import profile as profiling
+from bench.servers import comparators, java
+from bench.servers.base import Servers, Trioquorum, ZooKeepers, trioquorum_of
 
 DEFAULT = ("throughput",)
 OPEN_FILES = 20_000
@@ -110,6 +105,23 @@ def floor(names: Names = None, rounds: Rounds = 5, seconds: Seconds = None, out:
 
 
 app.command()(instructions)
+app.command()(production)
+
+
+def _add_delegating_command(name: str, module: str, summary: str) -> None:
+    """Add a command that passes its arguments to the ``main`` of ``module``, which is imported only when it runs."""
+    settings = {"allow_extra_args": True, "ignore_unknown_options": True}
+
+    @app.command(name, help=summary, add_help_option=False, context_settings=settings)
+    def delegate(context: typer.Context) -> None:
+        importlib.import_module(module).main(context.args)
+
+
+_add_delegating_command("publish", "bench.harness.publish", "Measure the published figures, and write their tables.")
+_add_delegating_command("clients", "bench.scenarios.clients", "Compare Python client libraries.")
+_add_delegating_command("cluster", "bench.scenarios.cluster", "Compare the embedded cluster with PySyncObj.")
+_add_delegating_command("cores", "bench.scenarios.cores", "Measure the effect of I/O workers and observers.")
+_add_delegating_command("fresh-servers", "bench.scenarios.fresh_servers", "Measure the time to start a test server.")
 
 
 @app.command()
@@ -229,6 +241,11 @@ def _scratch(folder: Path | None) -> Iterator[Path]:
     finally:
         generate.remove_compiled()
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def run_alias(command: str) -> None:
+    """Run ``command`` with the arguments of this process, for the aliases such as ``python -m bench.publish``."""
+    app([command, *sys.argv[1:]], prog_name="python -m bench")
 
 
 if __name__ == "__main__":

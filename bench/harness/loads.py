@@ -4,11 +4,11 @@ import itertools
 from collections.abc import Iterator
 from typing import Final
 
-from bench import generate, machine
-from bench.generate import Job, OnLine, Outcome
-from bench.results import percentile_ms
-from bench.servers import Servers, followers_first
-from bench.workload import Workload
+from bench.harness import generate, machine
+from bench.harness.generate import Job, OnLine, Outcome
+from bench.harness.results import percentile_ms
+from bench.harness.workload import Workload
+from bench.servers.base import Servers, followers_first
 
 WARM_UP_S: Final = 1.0
 FILL_DEPTH: Final = 64

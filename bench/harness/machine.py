@@ -11,12 +11,12 @@ from typing import Any, Final
 
 import trio
 
-from bench import java
+from bench.servers import java
 from trioquorum.process.build import BUILD
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _UTIME_FIELD: Final = 11  # counted after the command's closing parenthesis
-REPOSITORY: Final = Path(__file__).parent.parent
+REPOSITORY: Final = Path(__file__).parents[2]
 
 
 def description(folder: Path) -> dict[str, Any]:

@@ -1,8 +1,8 @@
 """Measure the published figures, and write their tables into the results page and the README.
 
-    python -m bench.publish all                # every run, in order
-    python -m bench.publish RUN [OPTION...]    # one run; the options are passed to its benchmark
-    python -m bench.publish                    # no measurement: only the tables
+    python -m bench publish all                # every run, in order
+    python -m bench publish RUN [OPTION...]    # one run; the options are passed to its benchmark
+    python -m bench publish                    # no measurement: only the tables
 
 A run replaces ``bench/results/RUN.jsonl``. The first line of that file describes the commit and the machine, and each
 other line has the values of one figure for one server, round by round.
@@ -23,8 +23,9 @@ from typing import Any, Final
 
 import msgspec
 
-from bench import comparators, machine
-from bench.report import number, spread, table
+from bench.harness import machine
+from bench.harness.report import number, spread, table
+from bench.servers import comparators
 
 RESULTS: Final = machine.REPOSITORY / "bench/results"
 PAGES: Final = (RESULTS / "README.md", machine.REPOSITORY / "README.md")
@@ -34,7 +35,7 @@ PURE: Final = "pure Python"
 JAVA: Final = "ZooKeeper"
 CPU: Final = "CPU µs per unit"
 
-_STEADY = "bench.production --plain CHECKOUT --rounds 5 --seconds 1 get set insert multi-20 multi-read-50 locks"
+_STEADY = "bench production --plain CHECKOUT --rounds 5 --seconds 1 get set insert multi-20 multi-read-50 locks"
 _COMPARE = "bench compare --against java --against etcd --plain CHECKOUT --heat-up-s 20 --seconds 1.5"
 RUNS: Final = {
     "compile": f"{COMPILE} true",
@@ -44,10 +45,10 @@ RUNS: Final = {
     "throughput": f"{COMPILE} python -m {_COMPARE} --rounds 3 set-8x1 set-200x1 set-16x64 get-200x1 get-16x64",
     "failover": f"{COMPILE} python -m bench compare failover --against java",
     "memory": f"{COMPILE} python -m bench memory",
-    "join": f"{COMPILE} python -m bench.production join --znodes 1000000 --rounds 1 --alone",
+    "join": f"{COMPILE} python -m bench production join --znodes 1000000 --rounds 1 --alone",
     "idle": f"{COMPILE} python -m bench idle",
-    "clients": "python -m bench.clients --rounds 3 --seconds 1 --tasks 1 1000",
-    "cluster": "python -m bench.cluster --rounds 2 --seconds 1",
+    "clients": "python -m bench clients --rounds 3 --seconds 1 --tasks 1 1000",
+    "cluster": "python -m bench cluster --rounds 2 --seconds 1",
 }
 """The command of each run. CHECKOUT stands for this checkout, whose pure Python build then takes part in the rounds."""
 
@@ -301,9 +302,13 @@ def write_pages() -> None:
 
 def main(arguments: Sequence[str]) -> None:
     """Execute the requested runs, and regenerate the tables. A run that fails does not stop the others."""
+    usage = f"{__doc__}\nThe runs are: {', '.join(RUNS)}"
+    if list(arguments) == ["--help"]:
+        print(usage)
+        return
     runs = list(RUNS) if arguments == ["all"] else arguments[:1]
     if not RUNS.keys() >= set(runs):
-        sys.exit(f"{__doc__}\nThe runs are: {', '.join(RUNS)}")
+        sys.exit(usage)
     failed = []
     for run in runs:
         try:
@@ -314,7 +319,3 @@ def main(arguments: Sequence[str]) -> None:
     write_pages()
     if failed:
         sys.exit(f"these runs failed, and their data files are unchanged: {', '.join(failed)}")
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from bench import wire
-from bench.servers import HOST
+from bench.harness import wire
+from bench.servers.base import HOST
 
 RETRY_S: Final = 0.003
 PATIENCE_S: Final = 0.02

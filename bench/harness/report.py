@@ -4,8 +4,8 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from bench.results import FIGURES, Results, ratio_of_medians, ratios
-from bench.workload import Goal, Workload
+from bench.harness.results import FIGURES, Results, ratio_of_medians, ratios
+from bench.harness.workload import Goal, Workload
 
 GENERATOR_BOUND: Final = 0.9
 """A star marks rates at which the generator took more than this share of a core: it may have been the limit."""

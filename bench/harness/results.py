@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from bench.workload import Workload
+from bench.harness.workload import Workload
 
 
 class Figure(msgspec.Struct, frozen=True):

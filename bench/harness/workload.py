@@ -1,4 +1,4 @@
-"""Workload definitions. Each file in ``workloads/`` is a suite, and each of its tables is a workload."""
+"""Workload definitions. Each file in ``bench/workloads`` is a suite, and each of its tables is a workload."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
-FOLDER: Final = Path(__file__).parent / "workloads"
+FOLDER: Final = Path(__file__).parents[1] / "workloads"
 GOALS: Final = "goals"
 """The name that selects every workload with a goal."""
 

@@ -2,7 +2,7 @@
 
 ::
 
-    python -m bench.clients                  # all, in turn, round by round; prints a table
+    python -m bench clients                  # all, in turn, round by round; prints a table
 
 One trioquorum server runs in its own process, and each client in another. The tasks, which are threads for the blocking
 clients, share one session; each waits for its reply before it sends the next request.
@@ -26,7 +26,7 @@ import aiozk
 import anyio
 from kazoo.client import KazooClient
 
-from bench.results import Lines
+from bench.harness.results import Lines
 from tests.kit.launcher import Zookeeper, free_ports
 from trioquorum.client import blocking, connect_tcp
 
@@ -164,7 +164,7 @@ def compare(rounds: int, seconds: float, task_counts: Sequence[int]) -> None:
                     for tasks in task_counts:
                         for work in WORKS:
                             words = ["--one", kind, hosts, str(tasks), work, "--seconds", str(seconds)]
-                            command = [sys.executable, "-m", "bench.clients", *words]
+                            command = [sys.executable, "-m", "bench.scenarios.clients", *words]
                             found.setdefault((tasks, work, kind), []).append(figures_of(command, seconds))
         finally:
             server.stop()
@@ -197,13 +197,15 @@ def print_ratios(found: dict[tuple[int, str, str], list[list[float]]], task_coun
             print(f"| {tasks:,} | {work} | {' | '.join(words)} |")
 
 
-def main() -> None:
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def main(arguments: Sequence[str]) -> None:
+    options = argparse.ArgumentParser(
+        "python -m bench clients", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     options.add_argument("--rounds", type=int, default=3)
     options.add_argument("--seconds", type=float, default=2.0)
     options.add_argument("--tasks", type=int, nargs="+", default=TASKS, help="numbers of concurrent tasks")
     options.add_argument("--one", nargs=4, metavar=("KIND", "HOSTS", "TASKS", "CALL"), help="measure one client")
-    words = options.parse_args()
+    words = options.parse_args(arguments)
     if words.one:
         kind, hosts, tasks, work = words.one
         measure(kind, hosts, int(tasks), work, words.seconds)
@@ -212,4 +214,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

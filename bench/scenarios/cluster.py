@@ -2,7 +2,7 @@
 
 ::
 
-    python -m bench.cluster --rounds 5
+    python -m bench cluster --rounds 5
 
 Three instances of each run on loopback with their default settings, in turn, round by round. An instance that leads
 appends a timestamp to a common file every 5 ms. For PySyncObj, leading is being its Raft leader, which needs no lease
@@ -18,12 +18,12 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import trioquorum
-from bench.results import Lines
+from bench.harness.results import Lines
 from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client.recipes import Election
 
@@ -146,7 +146,8 @@ def service(kind: str) -> Iterator[Service]:
         folder, processes = Path(stack.enter_context(tempfile.TemporaryDirectory())), {}
         (folder / "beats").touch()
         for me in members:
-            command = [sys.executable, "-m", "bench.cluster", "--instance", kind, me, ",".join(members), str(folder)]
+            instance = ["--instance", kind, me, ",".join(members), str(folder)]
+            command = [sys.executable, "-m", "bench.scenarios.cluster", *instance]
             processes[me] = stack.enter_context(subprocess.Popen(command))
             stack.callback(processes[me].kill)
         running = Service(folder, processes)
@@ -154,13 +155,13 @@ def service(kind: str) -> Iterator[Service]:
         yield running
 
 
-def main() -> None:
+def main(arguments: Sequence[str]) -> None:
     """Measure, and print a table of medians and ranges."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser("python -m bench cluster", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement of the write rate")
     parser.add_argument("--instance", nargs=4, help=argparse.SUPPRESS)
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     if options.instance:
         kind, me, members, folder = options.instance
         signal.signal(signal.SIGINT, signal.default_int_handler)  # A background shell ignores it.
@@ -196,4 +197,4 @@ def format_table(figures: dict[str, dict[str, list[float]]]) -> str:
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

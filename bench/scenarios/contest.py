@@ -7,11 +7,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from bench import data, lifecycle, waits
-from bench.loads import Ensemble, Figures, Histogram, heat_up
-from bench.results import Lines, Results, Run
-from bench.servers import Servers, ZooKeepers
-from bench.workload import Workload
+from bench.harness.loads import Ensemble, Figures, Histogram, heat_up
+from bench.harness.results import Lines, Results, Run
+from bench.harness.workload import Workload
+from bench.scenarios import data, lifecycle, waits
+from bench.servers.base import Servers, ZooKeepers
 
 ON_ENSEMBLES: Final = ("load", "half", "shared", "watches")
 """The measures whose servers keep running across rounds, and across workloads with the same setup."""

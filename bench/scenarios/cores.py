@@ -2,7 +2,7 @@
 
 ::
 
-    python -m bench.cores --rounds 2 --seconds 2
+    python -m bench cores --rounds 2 --seconds 2
 
 The peer serves alone, or an I/O worker holds its client sockets, or an observer on the same machine takes half of the
 clients. The peer's own µs per request determine its throughput on a machine with enough cores.
@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench import generate
-from bench.generate import Job
-from bench.machine import rss_kib
-from bench.report import table
-from bench.servers import Trioquorum
+from bench.harness import generate
+from bench.harness.generate import Job
+from bench.harness.machine import rss_kib
+from bench.harness.report import table
+from bench.servers.base import Trioquorum
 
 LOADS: Final = {
     "get, 200 clients one by one": ({"get": 1}, 200, 1),
@@ -86,11 +86,13 @@ def measure(kind: type[Alone], folder: Path, seconds: float, found: Measured) ->
             found.setdefault((load, kind.name), []).append((rate, micros[0], sum(micros[1:]), memory))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def main(arguments: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(
+        "python -m bench cores", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=2.0)
-    given = parser.parse_args()
+    given = parser.parse_args(arguments)
     found: Measured = {}
     try:
         with tempfile.TemporaryDirectory() as folder:
@@ -105,7 +107,3 @@ def main() -> None:
             rate, peer, beside, memory = map(statistics.median, zip(*found[load, kind.name], strict=True))
             rows.append([load, kind.name, f"{rate:,.0f}", f"{peer:.1f}", f"{beside:.1f}", f"{memory:.0f}"])
     print(table(["load", "server", "requests/s", "µs of the peer", "µs beside it", "MiB beside it"], rows))
-
-
-if __name__ == "__main__":
-    main()

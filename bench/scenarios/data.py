@@ -12,14 +12,14 @@ from typing import Final
 
 import trio
 
-from bench import generate, machine
-from bench.generate import Job
-from bench.instructions.peers import TIME_MS
-from bench.lifecycle import IDLE_S, Make, until_served
-from bench.loads import Figures, Histogram
-from bench.results import percentile_ms
-from bench.servers import ZooKeepers
-from bench.workload import Workload
+from bench.harness import generate, machine
+from bench.harness.generate import Job
+from bench.harness.loads import Figures, Histogram
+from bench.harness.results import percentile_ms
+from bench.harness.workload import Workload
+from bench.scenarios.instructions.peers import TIME_MS
+from bench.scenarios.lifecycle import IDLE_S, Make, until_served
+from bench.servers.base import ZooKeepers
 from trioquorum.events import Events
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.snapshot_files import LOG, file_name, write_snapshot
@@ -132,7 +132,7 @@ def prepare(folder: Path, workload: Workload) -> Path:
     """Create, once, three data directories below ``folder``: all znodes as a snapshot, all as a log, and none."""
     made = folder / f"prepared-{workload.znodes}"
     if not made.exists():
-        command = [sys.executable, "-m", "bench.data", str(made), str(_parents(workload))]
+        command = [sys.executable, "-m", "bench.scenarios.data", str(made), str(_parents(workload))]
         subprocess.run(command, check=True)  # In a process of its own, since it takes half a gigabyte.
     return made
 

@@ -12,7 +12,7 @@ import msgspec
 import trio
 from trio.testing import MockClock
 
-from bench.report import table
+from bench.harness.report import table
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

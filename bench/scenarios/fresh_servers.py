@@ -2,8 +2,8 @@
 
 ::
 
-    python -m bench.fresh_servers            # the three, one after the other, round by round
-    python -m bench.fresh_servers --many     # memory and threads over 1,000 servers in one process
+    python -m bench fresh-servers            # the three, one after the other, round by round
+    python -m bench fresh-servers --many     # memory and threads over 1,000 servers in one process
 """
 
 import argparse
@@ -12,7 +12,7 @@ import statistics
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -96,17 +96,13 @@ def _resident_mib() -> float:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / (1 << 20)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.fresh_servers", description=__doc__.split("\n", 1)[0])
+def main(arguments: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench fresh-servers", description=__doc__.split("\n", 1)[0])
     parser.add_argument("--many", action="store_true", help="memory and threads over many servers in one process")
     parser.add_argument("--tests", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=5)
-    arguments = parser.parse_args()
-    if arguments.many:
+    options = parser.parse_args(arguments)
+    if options.many:
         many()
     else:
-        compare(arguments.tests, arguments.rounds)
-
-
-if __name__ == "__main__":
-    main()
+        compare(options.tests, options.rounds)

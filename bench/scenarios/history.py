@@ -15,8 +15,8 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from bench.report import number, table
-from bench.results import Lines
+from bench.harness.report import number, table
+from bench.harness.results import Lines
 from trioquorum.admin.server import serve
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.config import standalone
@@ -174,7 +174,7 @@ def run(lines: Lines, scratch: Path, sizes_mb: Sequence[int] = SIZES_MB) -> list
     """Measure each log size in its own process."""
     found = []
     for size_mb in sizes_mb:
-        command = [sys.executable, "-m", "bench.history", str(scratch / str(size_mb)), str(size_mb)]
+        command = [sys.executable, "-m", "bench.scenarios.history", str(scratch / str(size_mb)), str(size_mb)]
         record = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout)
         lines.add(record)
         found.append(record)

@@ -17,10 +17,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
-from bench import etcd, java, machine, syncobj
-from bench.race import RETRY_S, Runner, first_write
-from bench.report import number, spread, table
-from bench.servers import HOST, SERVING_TIMEOUT_S, Servers, Trioquorum, ZooKeepers, mode
+from bench.harness import machine
+from bench.harness.race import RETRY_S, Runner, first_write
+from bench.harness.report import number, spread, table
+from bench.servers import etcd, java, syncobj
+from bench.servers.base import HOST, SERVING_TIMEOUT_S, Servers, Trioquorum, ZooKeepers, mode
 from tests.kit.launcher import checkout_variables
 
 PEERS: Final = 3
@@ -49,7 +50,7 @@ class EmbeddedCluster(Servers):
     def command(self, i: int) -> list[str]:
         members = {j: f"{HOST}:{ports.quorum}" for j, ports in self.peers.items()}
         arguments = [self.library, str(self.peers[i].client), members[i], *members.values()]
-        return [sys.executable, "-m", "bench.idle_instance", *arguments]
+        return [sys.executable, "-m", "bench.scenarios.idle_instance", *arguments]
 
     def mode(self, i: int) -> str | None:
         return mode(self.peers[i].client)

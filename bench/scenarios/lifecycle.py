@@ -6,11 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from bench import wire
-from bench.loads import Ensemble, Figures, memory
-from bench.race import Runner, first_write
-from bench.servers import ZooKeepers
-from bench.workload import Workload
+from bench.harness import wire
+from bench.harness.loads import Ensemble, Figures, memory
+from bench.harness.race import Runner, first_write
+from bench.harness.workload import Workload
+from bench.servers.base import ZooKeepers
 
 IDLE_S: Final = 5.0
 JOIN_TIMEOUT_S: Final = 300.0

@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from bench import machine, wire
-from bench.java import JavaZooKeeper
-from bench.report import by_contestant
-from bench.results import Lines
-from bench.servers import HOST, ZooKeepers
+from bench.harness import machine, wire
+from bench.harness.report import by_contestant
+from bench.harness.results import Lines
+from bench.servers.base import HOST, ZooKeepers
+from bench.servers.java import JavaZooKeeper
 
 PARENTS: Final = 200
 CHILDREN: Final = 1000

@@ -4,13 +4,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from bench import generate
-from bench.data import copy_to, last_path
-from bench.generate import Job
-from bench.lifecycle import Make, until_served
-from bench.loads import Figures, Histogram
-from bench.servers import followers_first
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.generate import Job
+from bench.harness.loads import Figures, Histogram
+from bench.harness.workload import Workload
+from bench.scenarios.data import copy_to, last_path
+from bench.scenarios.lifecycle import Make, until_served
+from bench.servers.base import followers_first
 
 SNAP_COUNT: Final = 10_000
 """The snapCount; each peer takes a snapshot and rolls its log after between half this many writes and this many."""

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench import generate
-from bench.generate import Job, Outcome
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.generate import Job, Outcome
+from bench.harness.workload import Workload
 from tests.kit import launcher
 from tests.kit.launcher import (
     HOST as HOST,

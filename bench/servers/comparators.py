@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from bench import etcd, floor, java, syncobj
-from bench.servers import Servers
+from bench.servers import etcd, floor, java, syncobj
+from bench.servers.base import Servers
 
 
 class Name(StrEnum):

@@ -1,4 +1,4 @@
-"""The etcd on PATH (Debian: ``etcd-server``), benchmarked over gRPC by ``load_generator/etcd.c``."""
+"""The etcd on PATH (Debian: ``etcd-server``), benchmarked over gRPC by ``harness/load_generator/etcd.c``."""
 
 import shutil
 import subprocess
@@ -8,10 +8,10 @@ from http.client import HTTPException
 from typing import Final
 from urllib.request import urlopen
 
-from bench import generate
-from bench.generate import Job, Outcome
-from bench.servers import HOST, Servers
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.generate import Job, Outcome
+from bench.harness.workload import Workload
+from bench.servers.base import HOST, Servers
 
 VALUE_BYTES_MAX: Final = 15_000
 """The generator sends one frame for each request."""

@@ -17,7 +17,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "load_generator/wire.h"
+#include "../harness/load_generator/wire.h"
 
 enum { PEERS_MAX = 9, FILES_MAX = 1 << 16, EVENTS_MAX = 512, RECEIVE_BYTES = 256 << 10, LOG_BYTES = 64 << 20 };
 enum { RETRY_US = 10000, TIMEOUT_MS = 30000 };

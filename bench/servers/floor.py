@@ -8,11 +8,11 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
-from bench import generate
-from bench.servers import HOST, Servers
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.workload import Workload
+from bench.servers.base import HOST, Servers
 
-SOURCES: Final = ("floor.c", "load_generator/wire.c")
+SOURCES: Final = ("floor.c", "../harness/load_generator/wire.c")
 _TIMEOUT_S: Final = 1.0
 
 

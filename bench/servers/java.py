@@ -5,7 +5,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from bench.servers import HOST, ZooKeepers
+from bench.servers.base import HOST, ZooKeepers
 from tests.kit.launcher import SERVER, java_command, java_missing, package_version, write_zoo_cfg
 
 _HEAP: Final = "-Xmx1000m"  # what upstream's own start script passes

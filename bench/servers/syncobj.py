@@ -9,10 +9,10 @@ from contextlib import ExitStack
 from importlib import metadata, util
 from typing import Any, Final, TextIO
 
-from bench import generate, machine
-from bench.generate import GeneratorFailed, Job, Outcome
-from bench.servers import HOST, Servers
-from bench.workload import Workload
+from bench.harness import generate, machine
+from bench.harness.generate import GeneratorFailed, Job, Outcome
+from bench.harness.workload import Workload
+from bench.servers.base import HOST, Servers
 
 MODE_TIMEOUT_S: Final = 5.0
 TIMEOUT_S: Final = 90.0
@@ -58,7 +58,7 @@ class PySyncObj(Servers):
         addresses = {j: f"{HOST}:{ports.quorum}" for j, ports in self.peers.items()}
         own = addresses.pop(i)
         told = [str(self.peers[i].client), own, ",".join(addresses.values()), str(self.peer_folder(i))]
-        return [sys.executable, "-m", "bench.syncobj_peer", *told]
+        return [sys.executable, "-m", "bench.servers.syncobj_peer", *told]
 
     def mode(self, i: int) -> str | None:
         try:

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from bench import distance
+from bench.scenarios import distance
 from tests.kit.frame_client import others, slow_disks
 from tests.protocol.reconfig.kit import SETTINGS, operator
 from tests.simulator.kit import assert_all_equal, events_of

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from bench.machine import REPOSITORY
+from bench.harness.machine import REPOSITORY
 
 FILE: Final = REPOSITORY / "bench" / "results" / "instructions.json"
 RISE_MAX: Final = 0.05

@@ -9,13 +9,13 @@ from typing import Annotated, Final
 
 import typer
 
-from bench.instructions import baseline, counting
-from bench.instructions.baseline import Baseline, Counts
-from bench.instructions.counting import Build, Profile
-from bench.instructions.recording import WORKLOADS, record
-from bench.instructions.replay import Recording
-from bench.machine import REPOSITORY
-from bench.report import table
+from bench.harness.machine import REPOSITORY
+from bench.harness.report import table
+from bench.scenarios.instructions import baseline, counting
+from bench.scenarios.instructions.baseline import Baseline, Counts
+from bench.scenarios.instructions.counting import Build, Profile
+from bench.scenarios.instructions.recording import WORKLOADS, record
+from bench.scenarios.instructions.replay import Recording
 
 ENSEMBLES: Final = {1: "standalone", 3: "three peers"}
 PROFILE_FUNCTIONS: Final = 15

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from bench.instructions.replay import Recording
-from bench.machine import REPOSITORY
+from bench.harness.machine import REPOSITORY
+from bench.scenarios.instructions.replay import Recording
 
 COMPILE_SCRIPTS: Final = ("ops/packaging/compiling.py", "ops/compiling.py")
 """The script that makes the compiled build, and its path in earlier commits."""
@@ -72,10 +72,13 @@ def count(product: Path, recordings: Sequence[Recording]) -> list[Profile]:
         }
         # Compiling the sources to bytecode under Valgrind would be slow, and would change the heap of the first run.
         subprocess.run(
-            [sys.executable, "-c", "import bench.instructions.replay"], cwd=folder, env=environment, check=True
+            [sys.executable, "-c", "import bench.scenarios.instructions.replay"],
+            cwd=folder,
+            env=environment,
+            check=True,
         )
         outputs = ["--cachegrind-out-file=%p", "--log-file=valgrind.log"]
-        command = [*CACHEGRIND, *outputs, sys.executable, "-m", "bench.instructions.replay", "recordings"]
+        command = [*CACHEGRIND, *outputs, sys.executable, "-m", "bench.scenarios.instructions.replay", "recordings"]
         replayed = subprocess.run(command, cwd=folder, env=environment, check=True, stdout=subprocess.PIPE, text=True)
         profiles = []
         for recording, line in zip(recordings, replayed.stdout.splitlines(), strict=True):

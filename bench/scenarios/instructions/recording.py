@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from bench import wire
-from bench.instructions.peers import Ensemble
-from bench.instructions.replay import Recording, Turns
-from bench.production import workloads
-from bench.production.client import Request, Script
+from bench.harness import wire
+from bench.scenarios.instructions.peers import Ensemble
+from bench.scenarios.instructions.replay import Recording, Turns
+from bench.scenarios.production import workloads
+from bench.scenarios.production.client import Request, Script
 from trioquorum.framing import FrameSplitter
 
 CLIENTS_MAX: Final = workloads.CLIENTS + 1

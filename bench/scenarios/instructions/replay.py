@@ -1,4 +1,4 @@
-"""Replay recordings under Cachegrind: ``python -m bench.instructions.replay RECORDINGS``.
+"""Replay recordings under Cachegrind: ``python -m bench.scenarios.instructions.replay RECORDINGS``.
 
 Cachegrind writes a process's counts when it exits, and a forked process inherits the counts of its parent. So a child
 that exits at once takes a reading. Each recording is replayed in its own process, between two such readings, and the
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from bench.instructions.peers import Ensemble
+from bench.scenarios.instructions.peers import Ensemble
 
 Turns = list[list[tuple[int, bytes]]]
 

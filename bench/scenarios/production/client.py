@@ -19,8 +19,8 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from bench import wire
-from bench.servers import HOST
+from bench.harness import wire
+from bench.servers.base import HOST
 
 Request = tuple[int, bytes]
 """An opcode and a body."""

@@ -14,12 +14,13 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from bench import java, machine
-from bench.production import measure
-from bench.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
-from bench.production.workloads import STEADY
-from bench.report import number, spread, table
-from bench.results import Lines
+from bench.harness import machine
+from bench.harness.report import number, spread, table
+from bench.harness.results import Lines
+from bench.scenarios.production import measure
+from bench.scenarios.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
+from bench.scenarios.production.workloads import STEADY
+from bench.servers import java
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
@@ -29,7 +30,7 @@ Samples = dict[tuple[str, str], dict[str, list[float]]]
 
 
 class Plan(msgspec.Struct, kw_only=True):
-    """The options of ``main``."""
+    """The options of ``production``."""
 
     tls: str = "none"
     peers: int = 3
@@ -90,7 +91,7 @@ def summary(samples: Samples) -> str:
     return table(["workload", "figure", "server", "ours", "ZooKeeper", "ours ÷ ZooKeeper", "by round"], rows)
 
 
-def main(
+def production(
     names: Annotated[list[str] | None, typer.Argument(help=f"{', '.join(WORKLOADS)} [default: all].")] = None,
     *,
     tls: Annotated[str, typer.Option(help=f"Where TLS is used: {', '.join(TLS_MODES)}.")] = "none",
@@ -137,7 +138,3 @@ def main(
         lines = Lines(out)
         lines.add({"machine": machine.description(Path(folder)), "plan": plan})
         typer.echo(summary(run(kinds, names, plan, Path(folder), lines)))
-
-
-if __name__ == "__main__":
-    typer.run(main)

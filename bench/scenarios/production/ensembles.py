@@ -7,10 +7,10 @@ from typing import Final
 import trustme
 from cryptography.hazmat.primitives import serialization
 
-from bench import machine
-from bench.java import JavaZooKeeper
-from bench.production.client import Load
-from bench.servers import HOST, followers_first
+from bench.harness import machine
+from bench.scenarios.production.client import Load
+from bench.servers.base import HOST, followers_first
+from bench.servers.java import JavaZooKeeper
 from tests.kit.launcher import checkout_variables, free_ports, serve_command
 
 TLS_MODES: Final = ("none", "clients", "peers", "all")

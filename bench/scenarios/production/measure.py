@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from typing import Final
 
-from bench import machine
-from bench.loads import memory
-from bench.production.client import Load
-from bench.production.ensembles import JavaEnsemble
-from bench.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
-from bench.servers import followers_first
+from bench.harness import machine
+from bench.harness.loads import memory
+from bench.scenarios.production.client import Load
+from bench.scenarios.production.ensembles import JavaEnsemble
+from bench.scenarios.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
+from bench.servers.base import followers_first
 
 Figures = dict[str, float]
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 from struct import pack
 from typing import Final
 
-from bench import wire
-from bench.production.client import Load, Request, Script
+from bench.harness import wire
+from bench.scenarios.production.client import Load, Request, Script
 
 SYNC: Final = 9
 CHECK: Final = 13

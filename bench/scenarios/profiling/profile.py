@@ -9,12 +9,12 @@ from typing import Final
 
 import msgspec
 
-from bench import machine
-from bench.loads import Ensemble
-from bench.profiling import flame
-from bench.report import number, table
-from bench.servers import Trioquorum
-from bench.workload import Workload
+from bench.harness import machine
+from bench.harness.loads import Ensemble
+from bench.harness.report import number, table
+from bench.harness.workload import Workload
+from bench.scenarios.profiling import flame
+from bench.servers.base import Trioquorum
 
 WRITTEN_S: Final = 10.0
 SETTLE_S: Final = 1.0
@@ -36,7 +36,7 @@ class Sampled(Trioquorum):
     def command(self, i: int) -> list[str]:
         command = super().command(i)
         at = command.index("serve")
-        return [command[0], "-m", "bench.profiling.sampler", str(self.stacks(i)), *command[at:]]
+        return [command[0], "-m", "bench.scenarios.profiling.sampler", str(self.stacks(i)), *command[at:]]
 
     def stacks(self, i: int) -> Path:
         """Return the file to which peer ``i`` writes its sampled stacks."""

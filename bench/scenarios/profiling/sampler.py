@@ -1,4 +1,4 @@
-"""Run trioquorum with a sampling profiler: ``python -m bench.profiling.sampler FILE serve …``.
+"""Run trioquorum with a sampling profiler: ``python -m bench.scenarios.profiling.sampler FILE serve …``.
 
 SIGUSR1 starts sampling. SIGUSR2 stops it and writes one line per stack to FILE: the functions, outermost first and
 separated by ``;``, then the count. The timer counts the process's CPU time, so waiting is not sampled, and the kernel

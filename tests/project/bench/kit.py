@@ -7,7 +7,7 @@ from struct import Struct
 
 import trio
 
-from bench import wire
+from bench.harness import wire
 
 REQUEST = Struct(">iii")
 CONNECTED = Struct(">iiqi")

@@ -12,13 +12,14 @@ from urllib.request import urlopen
 import pytest
 import trio
 
-from bench import etcd, floor, generate, syncobj
-from bench.contest import Contest
-from bench.generate import GeneratorFailed, Job, Outcome
-from bench.loads import Ensemble
-from bench.results import Lines
-from bench.servers import HOST
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.generate import GeneratorFailed, Job, Outcome
+from bench.harness.loads import Ensemble
+from bench.harness.results import Lines
+from bench.harness.workload import Workload
+from bench.scenarios.contest import Contest
+from bench.servers import etcd, floor, syncobj
+from bench.servers.base import HOST
 from tests.kit.samples import sample
 from tests.project.bench.etcd_kit import Fields, decode, encode, fake_etcd
 

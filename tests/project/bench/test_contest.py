@@ -7,13 +7,14 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from bench import comparators, etcd, generate, java, syncobj, wire
 from bench.__main__ import app
-from bench.contest import Contest, left_out, setting_of
-from bench.race import Runner, first_write
-from bench.results import FIGURES, Lines, read
-from bench.servers import Servers, Trioquorum, ports_of, trioquorum_of
-from bench.workload import Workload, chosen, suites
+from bench.harness import generate, wire
+from bench.harness.race import Runner, first_write
+from bench.harness.results import FIGURES, Lines, read
+from bench.harness.workload import Workload, chosen, suites
+from bench.scenarios.contest import Contest, left_out, setting_of
+from bench.servers import comparators, etcd, java, syncobj
+from bench.servers.base import Servers, Trioquorum, ports_of, trioquorum_of
 from tests.project.bench.kit import fake_server, reply
 
 pytestmark = pytest.mark.realtime

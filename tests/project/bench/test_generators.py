@@ -7,9 +7,9 @@ from struct import Struct
 import pytest
 import trio
 
-from bench import generate, wire
-from bench.generate import GeneratorFailed, Job, Outcome
-from bench.servers import Trioquorum, fsyncs
+from bench.harness import generate, wire
+from bench.harness.generate import GeneratorFailed, Job, Outcome
+from bench.servers.base import Trioquorum, fsyncs
 from tests.kit.launcher import four_letter
 from tests.project.bench.kit import VALUE_BYTES, fake_server, reply
 

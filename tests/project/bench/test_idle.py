@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from bench import idle
-from bench.servers import Trioquorum
+from bench.scenarios import idle
+from bench.servers.base import Trioquorum
 
 pytestmark = pytest.mark.realtime
 

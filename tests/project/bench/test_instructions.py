@@ -10,12 +10,12 @@ import typer
 from typer.testing import CliRunner
 
 from bench.__main__ import app
-from bench.instructions import baseline, counting
-from bench.instructions.baseline import Baseline, Toolchain
-from bench.instructions.command import ENSEMBLES, check_counts, summary
-from bench.instructions.counting import Build
-from bench.instructions.recording import WORKLOADS, record
-from bench.machine import REPOSITORY
+from bench.harness.machine import REPOSITORY
+from bench.scenarios.instructions import baseline, counting
+from bench.scenarios.instructions.baseline import Baseline, Toolchain
+from bench.scenarios.instructions.command import ENSEMBLES, check_counts, summary
+from bench.scenarios.instructions.counting import Build
+from bench.scenarios.instructions.recording import WORKLOADS, record
 
 TOOLCHAIN = Toolchain("CPython 3.11.2", "gcc 12", "x86_64")
 needs_valgrind = pytest.mark.skipif(shutil.which("valgrind") is None, reason="Valgrind is not installed")

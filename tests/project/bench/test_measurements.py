@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 from trio.testing import MockClock
 
-from bench import cores, data, distance, generate, history, memory
-from bench.contest import Contest
-from bench.distance import Distance
-from bench.results import Lines
-from bench.servers import Trioquorum
-from bench.workload import Workload
+from bench.harness import generate
+from bench.harness.results import Lines
+from bench.harness.workload import Workload
+from bench.scenarios import cores, data, distance, history, memory
+from bench.scenarios.contest import Contest
+from bench.scenarios.distance import Distance
+from bench.servers.base import Trioquorum
 
 pytestmark = pytest.mark.realtime
 

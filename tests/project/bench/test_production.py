@@ -4,11 +4,11 @@ from contextlib import closing
 
 import pytest
 
-from bench import wire
-from bench.production import workloads
-from bench.production.__main__ import WORKLOADS, Plan, run, summary
-from bench.production.ensembles import OurEnsemble
-from bench.results import Lines
+from bench.harness import wire
+from bench.harness.results import Lines
+from bench.scenarios.production import workloads
+from bench.scenarios.production.command import WORKLOADS, Plan, run, summary
+from bench.scenarios.production.ensembles import OurEnsemble
 
 pytestmark = pytest.mark.realtime
 

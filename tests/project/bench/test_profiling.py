@@ -5,9 +5,9 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from bench.profiling import flame, profile
-from bench.profiling.profile import Role
-from bench.workload import Workload
+from bench.harness.workload import Workload
+from bench.scenarios.profiling import flame, profile
+from bench.scenarios.profiling.profile import Role
 
 pytestmark = pytest.mark.realtime
 

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from bench import publish
+from bench.harness import publish
 
 
 def cells(table):
@@ -14,7 +14,7 @@ def cells(table):
 @pytest.mark.parametrize("page", publish.PAGES, ids=lambda page: page.parent.name)
 def test_published_tables_match_the_data_files(page):
     text = page.read_text()
-    assert publish.fill(text, publish.tables(publish.RESULTS)) == text, "run python -m bench.publish"
+    assert publish.fill(text, publish.tables(publish.RESULTS)) == text, "run python -m bench publish"
 
 
 def test_every_table_has_a_place():
@@ -26,7 +26,7 @@ def test_every_table_has_a_place():
 def test_output_of_a_run_reaches_its_table_and_survives_a_failed_run(tmp_path, monkeypatch):
     script = tmp_path / "benchmark.py"
     script.write_text(
-        "from bench.results import Lines\n"
+        "from bench.harness.results import Lines\n"
         "rates = {'trioquorum': [1, 2, 6], 'java': [4, 4, 4], 'etcd': [float('nan')]}\n"
         "Lines(None).add_samples('set-1x1', {'rate_per_s': rates})\n"
         "print('| a summary |')\n"

@@ -5,9 +5,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from bench import report
-from bench.results import Lines, Results, Run, percentile_ms, ratio_of_medians, ratios, read
-from bench.workload import Goal, Workload
+from bench.harness import report
+from bench.harness.results import Lines, Results, Run, percentile_ms, ratio_of_medians, ratios, read
+from bench.harness.workload import Goal, Workload
 
 pytestmark = pytest.mark.realtime
 

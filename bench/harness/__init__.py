@@ -1,0 +1,1 @@
+"""Code that the scenarios share: rounds, load generators, results and their publication."""

@@ -1,0 +1,1 @@
+"""The benchmarks themselves: each module or package measures one subject."""

@@ -1,0 +1,1 @@
+"""The compared systems: how each one is configured, started and queried."""
