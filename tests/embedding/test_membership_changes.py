@@ -10,7 +10,7 @@ from trioquorum.embedding.directory import MEMBER_FILE
 from trioquorum.embedding.membership import NoReport, Report, Roster, plan_resize
 from trioquorum.errors import ConfigError, DiskFull
 from trioquorum.events import ClusterClientOnly, ClusterFounded
-from trioquorum.peer.leading import Leading
+from trioquorum.peer.leader_discovery import LeaderDiscovery
 from trioquorum.storage.memory_disk import MemoryDisk
 
 pytestmark = pytest.mark.long
@@ -332,14 +332,14 @@ async def test_a_partial_partition_shows_if_a_watch_is_refused_or_expires(limit,
 
 
 async def test_a_founder_stops_if_founding_is_forbidden_during_discovery(monkeypatch, autojump_clock):
-    wait_for_epoch = Leading._wait_for_epoch
+    wait_for_epoch = LeaderDiscovery.wait_for_epoch
 
     async def forbid_afterwards(self):
-        self.context.may_found = lambda: True
+        self._context.may_found = lambda: True
         await wait_for_epoch(self)
-        self.context.may_found = lambda: False
+        self._context.may_found = lambda: False
 
-    monkeypatch.setattr(Leading, "_wait_for_epoch", forbid_afterwards)
+    monkeypatch.setattr(LeaderDiscovery, "wait_for_epoch", forbid_afterwards)
     async with deploy("") as service:
         await service.start("ab", "ab")
         assert not await service.wait_converged("ab", 5)

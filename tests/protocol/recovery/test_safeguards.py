@@ -24,7 +24,7 @@ from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, 
 from tests.simulator.mutants import Mutant
 from trioquorum.peer import run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard
-from trioquorum.peer.leading import Leading
+from trioquorum.peer.leader_discovery import LeaderDiscovery
 from trioquorum.peer.members import Members
 from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.pipeline import leader, service
@@ -263,7 +263,7 @@ SAFEGUARDS = {
         "for another reason",
     ),
     "a refused leader steps down before it answers": Safeguard(
-        edit(Leading._watch_missing_voters, "self._elections.end_role()", "pass"),
+        edit(LeaderDiscovery.watch_missing_voters, "self._elections.end_role()", "pass"),
         partial(matrix.test_regression, "quorum without the refuser"),
         "timed out after 120 s",
     ),
@@ -273,7 +273,7 @@ SAFEGUARDS = {
         "for another reason",
     ),
     "a refused leader stays out of elections": Safeguard(
-        async_stub(Leading, "_hold_off_elections"),
+        async_stub(LeaderDiscovery, "_hold_off_elections"),
         stepping_down.test_refused_leader_stays_out_of_elections_while_a_voter_may_be_dialling_it,
         "too early",
     ),

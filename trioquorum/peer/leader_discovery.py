@@ -1,0 +1,305 @@
+"""The discovery phase of a leader's term: agreeing with a quorum on a new epoch (quorum-protocol §7.1).
+
+``EpochAgreement`` (``zab/handshake.py``) counts the replies and decides; ``LeaderDiscovery`` adds the waits and their
+timeouts. ``Leading`` (``peer/leading.py``) creates one for each term, and writes the epochs to disk between its steps.
+
+The leader's task and the learners' tasks meet at five events, which are set in this order:
+
+1. ``_epoch_decided``: a quorum has reported its acceptedEpoch, so ``epoch`` is chosen (rule E).
+2. ``_epoch_known``: the leader has written acceptedEpoch, so learners may be sent the epoch.
+3. ``_epoch_acked``: a quorum has promised to follow no older leader (rule A).
+4. ``_may_sync``: the leader has written currentEpoch, so learners may be sent the history.
+5. ``quorum_formed``: a quorum has that history on disk (rule N).
+
+An event stays set, so a late learner passes through at once, and the leader does not track each learner's progress.
+
+Voters that wait for this leader cannot elect another one. So the leader does not rely on initLimit alone, but steps
+down as soon as its own disk hangs or a required voter refuses it.
+
+Invariant: no learner is sent an epoch that is not on this peer's disk.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
+from trioquorum.events import PhaseChanged
+from trioquorum.peer.context import PeerContext
+from trioquorum.peer.electing import ElectionDriver
+from trioquorum.wire.zxid import epoch_start_zxid
+from trioquorum.zab.handshake import EpochAgreement
+from trioquorum.zab.restores import clock_epoch
+
+ELECTION_HOLDOFF_S: Final = 1.5
+"""Covers the longest pause that a peer makes between two roles."""
+
+BOOTSTRAP_WAIT_S_MAX: Final = 2.0
+"""A new ensemble waits one tick, at most this long, for all its voters."""
+
+
+class LeaderDiscovery:
+    """The epoch agreement of one term. ``epoch`` is −1 until a quorum has connected.
+
+    ``drop_learners`` takes a reason, closes all learners' links and stops accepting new ones.
+    """
+
+    def __init__(self, context: PeerContext, elections: ElectionDriver, drop_learners: Callable[[str], None]) -> None:
+        config = context.config
+        self._context = context
+        self._elections = elections
+        self._drop_learners = drop_learners
+        self._init_limit_s = config.init_limit_ticks * config.tick_time_ms / 1000
+        self._designated_limit_s = min(self._init_limit_s, 2 * config.tick_time_ms / 1000)
+        self._epoch_write_timeout_s = context.next_epoch_write_timeout_s()
+        self._quorum_connect_s = 0.0  # how long a quorum took to connect
+        self.epoch = -1
+        members = context.members
+        self._agreement = EpochAgreement(
+            config.my_id,
+            members.committed,
+            context.epochs.accepted,
+            members.last_seen,
+            electors=elections.leading_votes,
+            written_under=members.written_under,
+        )
+        self._set_leader_summary(has_waited=False)
+        self._epoch_decided = trio.Event()
+        self._epoch_known = trio.Event()
+        self._epoch_acked = trio.Event()
+        self._better_voter_error = ""  # the error message, if a voter has a better history
+        self._may_sync = trio.Event()
+        self.quorum_formed = trio.Event()
+
+    # The leader's steps, in order
+
+    async def wait_for_epoch(self) -> None:
+        """Wait until a quorum has connected, which determines ``epoch``.
+
+        Raises:
+            RoleEnded: no quorum connected in time, an elector is LOOKING again, or this peer may not found a cluster.
+        """
+        context = self._context
+        my_id, accepted = context.config.my_id, context.epochs.accepted
+        context.events.emit(PhaseChanged(phase="discovery", epoch=accepted))
+        accepted = context.history_guard.epoch_to_exceed()
+        if self._check_founding():
+            accepted = max(accepted, clock_epoch(context.options.wall_ms()))  # above the tokens of a lost ensemble
+        self._propose_epoch(my_id, accepted)
+        timeout_s = context.next_connect_timeout_s() if self._elections.has_connectivity else self._init_limit_s
+        if not self._elections.leading_votes:
+            # A designated leader was not elected: voters that do not come at once are electing another one.
+            timeout_s = self._designated_limit_s
+        began = trio.current_time()
+        with self._watching_electors():
+            await wait_or_raise(
+                self._epoch_decided, RoleEnded("timed out waiting for a quorum to agree on an epoch"), timeout_s
+            )
+        self._quorum_connect_s = trio.current_time() - began
+
+    def announce(self) -> None:
+        """Let the learners' tasks announce the new epoch. Call this once acceptedEpoch is on disk."""
+        self._context.history_guard.prepare_to_lead(self.epoch)
+        self._epoch_known.set()
+
+    async def wait_for_acks(self) -> None:
+        """Wait until a quorum has acknowledged the epoch. Voters without data may not count (``zab/handshake.py``).
+
+        A connected voter that does not reply is writing the epoch, and its disk may be hung. It does not vote
+        meanwhile, so another election may succeed without it.
+
+        Raises:
+            RoleEnded: no quorum acknowledged in time, or a voter has a better history than this peer.
+        """
+        self._ack_own_epoch()
+        timeout_s = min(self._epoch_write_timeout_s + self._quorum_connect_s, self._init_limit_s)
+        with trio.move_on_after(timeout_s):
+            await self._epoch_acked.wait()
+        stuck = self._agreement.dispensable_laggards()
+        if stuck and not self._better_voter_error and self._elections.has_connectivity:
+            raise RoleEnded(f"peers {sorted(stuck)} did not promise epoch {self.epoch} within {timeout_s:.1f} s")
+        otherwise = f"no quorum acknowledged epoch {self.epoch}"
+        # Under a founding policy empty voters are routine, and the voter that they wait for may be elected too.
+        limit_s = self._init_limit_s if self._context.may_found is None else max(timeout_s, self._designated_limit_s)
+        await wait_or_raise(self._epoch_acked, RoleEnded(otherwise), limit_s - timeout_s)
+        if self._better_voter_error:
+            raise RoleEnded(self._better_voter_error)
+        self._check_founding()  # The next step cannot be undone.
+
+    def allow_sync(self) -> None:
+        """Let the learners' tasks proceed to synchronization. Call this once currentEpoch is on disk."""
+        self._may_sync.set()
+
+    def ack_new_leader(self, sid: int, zxid: int) -> None:
+        """Rule N: record a peer's ACK of NEWLEADER, and set ``quorum_formed`` once a quorum has acknowledged."""
+        if self._agreement.ack_new_leader(sid, zxid):
+            self.quorum_formed.set()
+
+    # Calls from the learners' tasks
+
+    async def epoch_to_propose(self, sid: int, accepted_epoch: int) -> int:
+        """Rule E: record a learner's acceptedEpoch, and return the new epoch once a quorum has connected."""
+        self._propose_epoch(sid, accepted_epoch)
+        timed_out = LinkClosed("timed out waiting for a quorum to agree on an epoch")
+        await wait_or_raise(self._epoch_known, timed_out, self._init_limit_s)
+        return self.epoch
+
+    async def epoch_acked(self, sid: int, current_epoch: int, last_zxid: int) -> None:
+        """Rule A: record a learner's ACKEPOCH, and wait until a quorum has acknowledged and currentEpoch is written."""
+        self._ack_epoch(sid, current_epoch, last_zxid)
+        await wait_or_raise(self._may_sync, LinkClosed("no quorum acknowledged the new epoch"), self._init_limit_s)
+
+    # Counting replies
+
+    def _propose_epoch(self, sid: int, accepted_epoch: int) -> None:
+        epoch = self._agreement.propose_epoch(sid, accepted_epoch)
+        if epoch is not None:
+            self.epoch = epoch
+            self._epoch_decided.set()
+
+    def _ack_epoch(self, sid: int, current_epoch: int, last_zxid: int) -> None:
+        try:
+            acked = self._agreement.ack_epoch(sid, current_epoch, last_zxid)
+        except PeerProtocolError:
+            if self._agreement.obstacle() is None:
+                raise
+            # The empty voters were waiting for this voter, which should lead instead.
+            self._better_voter_error = f"voters without data waited for peer {sid}, which has more than this one"
+            self._epoch_acked.set()
+            raise LinkClosed(self._better_voter_error) from None
+        if acked:
+            self._epoch_acked.set()
+
+    def _ack_own_epoch(self) -> None:
+        self._ack_epoch(self._context.config.my_id, self._context.history_guard.epoch, self._context.db.last_zxid)
+
+    def _set_leader_summary(self, *, has_waited: bool) -> None:
+        """Tell the agreement what this peer holds. A quorum founds an ensemble only once it ``has_waited``."""
+        db, guard, elections = self._context.db, self._context.history_guard, self._elections
+        # An empty local history says nothing about the ensemble if other voters have shown signs of data.
+        new = db.untouched and guard.complete and elections.newest_epoch <= guard.epoch and not elections.data_seen
+        self._agreement.set_leader_summary(
+            guard.epoch,
+            db.last_zxid,
+            untouched=new and (has_waited or guard.epoch > 0),
+            complete=guard.complete,
+            usable=db.completeness.usable,
+        )
+
+    def proceed_alone(self, *, allowed: bool) -> None:
+        """Record whether the oracle lets this peer lead alone, and count its own reply to the open question again."""
+        context, my_id = self._context, self._context.config.my_id
+        self._agreement.alone = allowed
+        if not self._epoch_decided.is_set():
+            self._propose_epoch(my_id, context.epochs.accepted)
+        elif self._may_sync.is_set():
+            self.ack_new_leader(my_id, epoch_start_zxid(self.epoch))
+        elif self._epoch_known.is_set():
+            self._ack_own_epoch()
+
+    # Reasons to step down
+
+    def _check_founding(self) -> bool:
+        """Return whether this term founds a cluster under the policy ``may_found``; end the role if it may not."""
+        context = self._context
+        if context.may_found is None or context.db.last_zxid or context.history_guard.epoch:
+            return False
+        if not context.may_found():
+            raise RoleEnded("this peer has no data, and another member may have")
+        return True
+
+    @contextmanager
+    def _watching_electors(self) -> Iterator[None]:
+        """Rule Q: step down if a voter that elected this peer is LOOKING again after the grace period.
+
+        Raises:
+            RoleEnded: an elector has started another election.
+        """
+        began = trio.current_time()
+        max_wait_ms = self._context.config.leader_max_wait_for_epoch_ms
+        deserters: list[int] = []
+        scope = trio.CancelScope()
+
+        def on_voter_looking(sid: int) -> None:
+            if self._agreement.elector_left(sid, (trio.current_time() - began) * 1000, max_wait_ms):
+                deserters.append(sid)
+                scope.cancel(reason="an elector is LOOKING again")
+
+        with self._elections.watching_voters(on_voter_looking), scope:
+            yield
+        if self.epoch < 0 and deserters:
+            raise RoleEnded(f"peer {deserters[0]} elected this leader, but is LOOKING again")
+
+    async def watch_own_disk(self) -> None:
+        """Step down if persisting the new epoch is too slow, so that the waiting quorum can elect another leader.
+
+        Raises:
+            RoleEnded: an epoch write timed out.
+        """
+        await trio.lowlevel.checkpoint()
+        timeout_s = self._epoch_write_timeout_s
+        steps = ((self._epoch_decided, self._epoch_known), (self._epoch_acked, self._may_sync))
+        for begun, noted in steps:
+            await begun.wait()
+            hangs = RoleEnded(f"this peer's disk did not write epoch {self.epoch} within {timeout_s:g} s")
+            await wait_or_raise(noted, hangs, timeout_s)
+
+    async def watch_missing_voters(self) -> None:
+        """Handle a quorum that is not enough, because some of its voters are empty or incomplete (§21.1).
+
+        A new ensemble gives the other voters a moment to show data before it starts without them. Otherwise the wait is
+        reported.
+
+        Raises:
+            RoleEnded: a voter that is waited for has refused this leader, and may be a better one.
+        """
+        await self._epoch_known.wait()
+        context, agreement, stepping_down = self._context, self._agreement, trio.Event()
+
+        def on_voter_looking(sid: int) -> None:
+            agreement.voter_looking(sid)
+            if agreement.deserters() and agreement.obstacle() is not None:
+                if agreement.highest_accepted([sid]) < self.epoch:  # It objects to the history, not the epoch.
+                    self._elections.end_role()  # At once, so that the voter stays LOOKING for the next election.
+                stepping_down.set()
+
+        with self._elections.watching_voters(on_voter_looking):
+            while True:
+                with trio.move_on_after(min(context.config.tick_time_ms / 1000, BOOTSTRAP_WAIT_S_MAX)):
+                    await stepping_down.wait()
+                if agreement.obstacle() is not None and not agreement.deserters():
+                    self._set_leader_summary(has_waited=True)
+                    self._ack_own_epoch()
+                if self._epoch_acked.is_set() and not stepping_down.is_set():
+                    return
+                if (obstacle := agreement.obstacle()) is not None:
+                    context.history_guard.report_obstacle(obstacle)
+                    if (accepted := agreement.highest_accepted(obstacle.missing)) >= self.epoch:
+                        await context.epochs.set_accepted(accepted)  # The next term must be one that it can join.
+                        raise RoleEnded(f"a voter required for the quorum has already accepted epoch {accepted}")
+                if stepping_down.is_set():
+                    raise RoleEnded("a voter that is needed has refused this leader")
+                if deserters := agreement.deserters():
+                    await self._hold_off_elections()
+                    raise RoleEnded(f"voters {sorted(deserters)} have refused this leader")
+
+    async def _hold_off_elections(self) -> None:
+        """Drop all learners and stay out of elections until a voter that is just dialling this leader has given up.
+
+        Otherwise the others would elect this peer again, every time, before that voter is LOOKING.
+        """
+        config = self._context.config
+        self._drop_learners("a voter has refused this leader")
+        dial_ms = 2 * config.election_settle_ms + config.learner_connect_tries * config.learner_connect_retry_ms
+        await trio.sleep(dial_ms / 1000 + ELECTION_HOLDOFF_S)
+
+
+async def wait_or_raise(event: trio.Event, otherwise: Exception, timeout_s: float) -> None:
+    """Wait up to ``timeout_s`` for ``event``, and raise ``otherwise`` on timeout."""
+    with trio.move_on_after(timeout_s):
+        await event.wait()
+    if not event.is_set():
+        raise otherwise
+    await trio.lowlevel.checkpoint()
