@@ -13,8 +13,9 @@ from tests.storage.kit import directory, load
 from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed
 from trioquorum.limits import Limits
-from trioquorum.peer import following, history_sender, learner_master
-from trioquorum.peer.learner_master import LearnerPort, disk_records
+from trioquorum.peer import following, history_sender, learner_sync
+from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.learner_sync import disk_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
@@ -42,7 +43,7 @@ async def write(client: Client, count: int) -> None:
 
 
 async def test_long_diff_is_sent_and_applied_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (following, history_sender, learner_master):
+    for module in (following, history_sender, learner_sync):
         monkeypatch.setattr(module, "TXNS_PER_CHECKPOINT", AT_ONCE)
     limits = Limits(committed_log_txns_max=2 * MISSED)
     frames: list[int] = []

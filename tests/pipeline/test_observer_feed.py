@@ -10,7 +10,7 @@ from tests.zab.kit import show_all, zx
 from trioquorum.events import Events
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
-from trioquorum.peer.learner_master import plan_history
+from trioquorum.peer.learner_sync import plan_history
 from trioquorum.pipeline.observer_feed import RetainedCommits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk

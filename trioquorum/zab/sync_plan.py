@@ -11,7 +11,7 @@ SNAP   the position is unknown, or older than the retained log: send the whole t
 The newest transactions are in memory, in the committed log; older ones are read from the log on disk if that is cheaper
 than a snapshot.
 
-``peer/learner_master.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous step,
+``peer/learner_sync.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous step,
 because writes continue meanwhile. The driver first reads the log on disk if ``should_read_log`` says so, which may be
 slow. Then, without yielding, it takes a fresh view, plans, and registers the learner for all later transactions. If it
 yielded, a transaction committed in between would be neither planned nor forwarded, leaving an undetected gap.

@@ -6,6 +6,9 @@ from trio.testing import MockClock
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import Settings
 from trioquorum.events import Event, LearnerLeft, LearnerSynced, LearnerSyncing, SyncReceived
+from trioquorum.invariants import InvariantViolation
+from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.simulator.checkers.sessions import check_no_leaks
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -64,6 +67,15 @@ async def test_voters_are_exempt_from_sync_limit(autojump_clock: MockClock) -> N
             await ensemble.start(other)
             await ensemble.wait_serving()
         assert events_of(ensemble, SyncReceived, other)[-1].event.proposals == 1
+
+
+@pytest.mark.parametrize("snapshots", [False, True])
+async def test_leak_check_finds_a_sync_slot_that_was_not_released(snapshots, monkeypatch, autojump_clock):
+    monkeypatch.setattr(LearnerHandler, "_end_sync", lambda _: None)
+    async with open_ensemble(MemoryNetwork(), settings=Settings(force_snapshot_sync=snapshots)) as ensemble:
+        leader = await ensemble.wait_serving()
+        with pytest.raises(InvariantViolation, match="learners_being_synchronised"):
+            check_no_leaks(leader, ensemble.peers[leader].database)
 
 
 async def test_force_snapshot_sync_overrides_diff(autojump_clock: MockClock) -> None:

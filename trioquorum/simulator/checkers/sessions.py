@@ -137,8 +137,9 @@ def _role_counts(service: Any, role: Any) -> Iterator[tuple[str, object]]:
         yield "changes", len(pending._changes) + len(pending._steps) + len(pending._ephemerals)
         yield "proposals", len(service.machine.outstanding) + service.machine.pending_syncs
         yield "tracked_sessions", sorted(service.tracker._sessions.keys() ^ service.tree.sessions.keys())
-        turns = [getattr(role, name, None) for name in ("_snapshot_syncs", "_diff_syncs")]
-        yield "learners_being_synchronised", sum(turn.in_progress for turn in turns if turn is not None)
+        if role is not service:  # A standalone server has no learners.
+            sync = role._learner_sync
+            yield "learners_being_synchronised", sync._snapshot_syncs.in_progress + sync._diff_syncs.in_progress
     else:
         yield "questions_to_the_leader", len(service._syncs) + len(service._validating) + len(service._forward)
         if service.feed is not None:
