@@ -1,9 +1,12 @@
 """Generated programs on real locks behave as the reference model of ownership says."""
 
+from functools import partial
+
 import pytest
 
 from tests.client.cells import BACKENDS
 from tests.client.ownership_model import Program, shorten_waits
+from tests.kit.patches import check_patch
 from tests.kit.samples import sample
 from trioquorum.client import blocking
 from trioquorum.client.ownership import to_release
@@ -43,11 +46,21 @@ PLANTED = {
 }
 
 
+def plant(bug, patch):
+    target, replacement = PLANTED[bug]
+    patch.setattr(f"trioquorum.client.{target}", replacement)
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_patch_still_applies(bug):
+    check_patch(partial(plant, bug))
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("bug", PLANTED)
 def test_the_model_finds_a_planted_bug(bug, server, monkeypatch):
     shorten_waits(monkeypatch)
-    monkeypatch.setattr(f"trioquorum.client.{PLANTED[bug][0]}", PLANTED[bug][1])
+    plant(bug, monkeypatch)
     with blocking.Client(server.hosts) as other, pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(500):
             Program(seed, server, other, monkeypatch).run("threads")

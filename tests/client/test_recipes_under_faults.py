@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from tests.client.fault_scenarios import SCENES, play
+from tests.kit.patches import check_patch
 from tests.kit.samples import sample
 from trioquorum.client import lease, recipes
 from trioquorum.client.recipes import barriers, counters, locks, members, places, queues, retry, waiters
@@ -81,7 +82,7 @@ def looks_at_nobody_after_the_first_wait(patch):
 
 
 def writers_overlook_readers(patch):
-    patch.setattr(recipes.ReadWriteLock, "writing", lambda self: self._readers.first("__lock__"))
+    patch.setattr(recipes.ReadWriteLock, "writing", lambda self, *_, **__: self._readers.first("__lock__"))
 
 
 def takes_what_another_one_claimed(patch):
@@ -101,7 +102,11 @@ def takes_what_another_one_claimed(patch):
 
 def adds_again_after_a_lost_answer(patch):
     real = counters.Counter.add
-    patch.setattr(counters.Counter, "add", lambda self, change: retry.retry_call(partial(real, self, change)))
+
+    async def add(self, change, **options):
+        return await retry.retry_call(partial(real, self, change, **options))
+
+    patch.setattr(counters.Counter, "add", add)
 
 
 def misses_what_happened_without_a_connection(patch):
@@ -143,6 +148,11 @@ PLANTED = [
     ("copies", misses_what_happened_without_a_connection),
     ("meetings", leaves_before_the_others),
 ]
+
+
+@pytest.mark.parametrize("bug", dict.fromkeys(bug for _, bug in PLANTED))
+def test_patch_still_applies(bug):
+    check_patch(bug)
 
 
 @pytest.mark.nightly

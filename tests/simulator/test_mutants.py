@@ -5,11 +5,9 @@ CI plants a few that are quick to find; ``ops/nightly`` plants all.
 
 import pytest
 
-from tests.kit.patches import count_patches
+from tests.kit.patches import check_patch, interpreted_only
 from tests.kit.samples import sample
 from tests.simulator.mutants import MUTANTS, Mutant
-from trioquorum import __version__
-from trioquorum.process.build import BUILD
 from trioquorum.simulator.simulation import Report, simulate
 
 pytestmark = pytest.mark.timeout(300)  # hunts of several whole simulations
@@ -39,11 +37,6 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
     return next((report for report in reports if report.failure is not None), None)
 
 
-interpreted_only = pytest.mark.skipif(
-    __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
-)
-
-
 @pytest.mark.slow
 @interpreted_only
 @pytest.mark.parametrize("name", sample(NAMES, quick=set(NAMES[::24]) - MANY_SEEDS, long=0))
@@ -57,11 +50,9 @@ def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @interpreted_only
-@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=NAMES)
-def test_mutant_can_still_be_planted(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Planting fails if the code that the mutant replaces is gone."""
-    assert count_patches(mutant.plant, monkeypatch) > 0
+def test_patch_still_applies(mutant: Mutant) -> None:
+    check_patch(mutant.plant)
 
 
 @pytest.mark.parametrize("mutant", sample(MUTANTS[::SOUND], long=1), ids=NAMES[::SOUND])

@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from tests.kit.patches import check_patch, interpreted_only
 from tests.kit.samples import sample
-from tests.protocol.recovery.removals import interpreted_only
 from trioquorum.invariants import InvariantViolation
 from trioquorum.peer import history_guard
 from trioquorum.simulator import rollbacks
@@ -46,16 +46,22 @@ def without_copies(patch):
     patch.setattr(history_guard, "plan_quarantine", copy_only_a_known_fork)
 
 
+REMOVALS = [
+    (without_term_ids, {"tree_digests": False}, "no member serves a tree that differs"),
+    (without_acting_on_digests, {"tree_digests": True}, "no member serves a tree that differs"),
+    (without_copies, {"tree_digests": True}, "discarded without a copy"),
+]
+
+
+@interpreted_only
+@pytest.mark.parametrize("remove", [remove for remove, _, _ in REMOVALS])
+def test_patch_still_applies(remove):
+    check_patch(remove)
+
+
 @interpreted_only
 @pytest.mark.nightly
-@pytest.mark.parametrize(
-    ("remove", "settings", "violation"),
-    [
-        (without_term_ids, {"tree_digests": False}, "no member serves a tree that differs"),
-        (without_acting_on_digests, {"tree_digests": True}, "no member serves a tree that differs"),
-        (without_copies, {"tree_digests": True}, "discarded without a copy"),
-    ],
-)
+@pytest.mark.parametrize(("remove", "settings", "violation"), REMOVALS)
 def test_phase_fails_without_each_rule(monkeypatch, remove, settings, violation):
     def run_seeds():
         for seed in range(100):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -50,7 +51,15 @@ def safeguard(scenario, violation):
 def wrap(patch, owner, name):
     """Replace a method with the decorated function, which gets the original as its first argument."""
     real = getattr(owner, name)
-    return lambda replacement: patch.setattr(owner, name, lambda *args, **options: replacement(real, *args, **options))
+
+    def install(replacement):
+        def method(*args, **options):
+            return replacement(real, *args, **options)
+
+        method.__wrapped__ = partial(replacement, real)  # Shows the replacement's signature to ``check_patch``.
+        patch.setattr(owner, name, method)
+
+    return install
 
 
 # Discovery and synchronization (quorum-protocol §7, §11)
@@ -130,7 +139,7 @@ def the_history_is_flushed_before_the_ack(patch):
 
 @safeguard("new-term", "without delivered writes")
 def a_restart_does_not_make_the_accepted_epoch_current(patch):
-    patch.setattr(handshake, "recovered_epoch", lambda last_zxid, current, accepted: accepted)
+    patch.setattr(handshake, "recovered_epoch", lambda last_zxid, accepted, **_: accepted)
 
 
 # Broadcast and early commit (§16, §27)
@@ -164,7 +173,7 @@ def early_commit_pauses_during_a_reconfiguration(patch):
 
 @safeguard("early-commit-sync", "is applied before the sync")
 def early_commit_waits_for_a_sync(patch):
-    wrap(patch, Learner, "commit_early")(lambda real, self, sync_pending: real(self))
+    wrap(patch, Learner, "commit_early")(lambda real, self, sync_pending=False: real(self))
 
 
 @safeguard("early-commit", "truncates delivered writes")
@@ -369,5 +378,5 @@ def a_snapshot_without_proof_keeps_a_copy(patch):
 @safeguard("false-alarm", "without the acknowledged writes")
 def a_diverged_voter_applies_rule_a_itself(patch):
     @wrap(patch, standing, "vouches_for")
-    def vouch_for_any_leader(real, own, *vote):
-        return real(replace(own, diverged=False), *vote)
+    def vouch_for_any_leader(real, own, *vote, **options):
+        return real(replace(own, diverged=False), *vote, **options)

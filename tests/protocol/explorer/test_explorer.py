@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.patches import check_patch
 from tests.kit.samples import sample
 from tests.protocol.explorer.processes import Processes
 from tests.protocol.explorer.safeguards import SAFEGUARDS
@@ -40,6 +41,11 @@ def test_every_reachable_state_is_safe_and_live(name):
     assert result.violation is None, f"save this in tests/protocol/scripts/explorer:\n{script_of(name, result.path)}"
     # A search that collapses to a few states would check nothing.
     assert result.states >= STATE_COUNTS[name] / 2, "update state_counts.toml"
+
+
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_patch_still_applies(name):
+    check_patch(SAFEGUARDS[name].remove)
 
 
 @pytest.mark.parametrize("name", sample(SAFEGUARDS, long=5))

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from tests.kit.patches import check_patch
 from tests.protocol.explorer import replica
 from tests.protocol.explorer.losses import FAULTS
 from tests.protocol.explorer.scenarios import SCENARIOS
@@ -29,10 +30,18 @@ def test_every_kind_of_loss_has_a_fault(kind):
     assert decide(evidence).loss.kind is kind
 
 
+def overlook_losses(patch):
+    patch.setattr(replica, "decide", lambda facts: structs.replace(decide(facts), loss=None, damaged_up_to=None))
+
+
+def test_patch_still_applies():
+    check_patch(overlook_losses)
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("kind", sorted(set(LossKind) - {LossKind.UNKNOWN_SOURCE}))
 def test_search_finds_a_violation_if_a_loss_is_overlooked(kind, monkeypatch):
     """A snapshot of unknown source loses nothing in this model, which has only one ensemble."""
-    monkeypatch.setattr(replica, "decide", lambda facts: structs.replace(decide(facts), loss=None, damaged_up_to=None))
+    overlook_losses(monkeypatch)
     result = search(replace(SCENARIOS["every-loss"], losses=(fault_of(kind),)).model())
     assert (result.violation or "holds").startswith("after a restart of")

@@ -11,12 +11,6 @@ import pytest
 import trio
 
 from tests.protocol.recovery.disks import disk_states
-from trioquorum import __version__
-from trioquorum.process.build import BUILD
-
-interpreted_only = pytest.mark.skipif(
-    __version__ != BUILD, reason="not applicable: nothing can be removed from compiled modules"
-)
 
 BROKEN_REMOVAL = ("NameError", "AttributeError", "TypeError")
 

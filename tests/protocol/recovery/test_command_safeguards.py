@@ -15,13 +15,13 @@ import trio
 from tests.admin import test_http as http
 from tests.admin.test_http import connect  # noqa: F401 - a fixture
 from tests.embedding import test_server_ensemble as embedding
-from tests.kit.patches import count_patches
+from tests.kit.patches import check_patch, interpreted_only
 from tests.protocol.recovery import (
     test_commands as commands,
     test_file_systems as file_systems,
     test_interruptions as crashes,
 )
-from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, interpreted_only, stub
+from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, stub
 from tests.protocol.recovery.test_interruptions import source  # noqa: F401 - a fixture
 from tests.tools.monitor import test_refusals as refusals, test_status as status
 from trioquorum.admin import http as admin_http
@@ -37,7 +37,7 @@ from trioquorum.tools.backup import archive, create, directory, importing, resto
 from trioquorum.tools.monitor.status import _has_quorum
 from trioquorum.zab import restores
 
-pytestmark = [pytest.mark.long, pytest.mark.realtime, interpreted_only]
+pytestmark = interpreted_only
 
 
 def case(test, **parameters):
@@ -65,7 +65,8 @@ def write_in_place(patch):
 
 
 def require_an_empty_directory(patch):
-    patch.setattr(restoring, "require_no_data", archive.require_empty)
+    edit(archive.require_empty, '"lost+found", ', "")(patch)
+    patch.setattr(restoring, "require_no_data", lambda folder, targets=(): archive.require_empty(folder))
 
 
 def stop_without_a_handover(patch):
@@ -223,16 +224,19 @@ SAFEGUARDS = {
 
 
 @pytest.mark.parametrize("name", SAFEGUARDS)
-def test_safeguard_can_still_be_removed(name, monkeypatch):
-    assert count_patches(SAFEGUARDS[name].remove, monkeypatch) > 0
+def test_patch_still_applies(name):
+    check_patch(SAFEGUARDS[name].remove)
 
 
 @pytest.mark.nightly
+@pytest.mark.realtime
 @pytest.mark.parametrize("name", SAFEGUARDS)
 def test_case_fails_without_its_safeguard(name, monkeypatch, request):
     SAFEGUARDS[name].check(monkeypatch, request)
 
 
+@pytest.mark.long
+@pytest.mark.realtime
 async def test_upload_fails_without_support_for_chunks(connect, monkeypatch):  # noqa: F811
     edit(admin_http._parse, ' and "content-length" in headers', "")(monkeypatch)
     with pytest.raises(AssertionError, match="400"):

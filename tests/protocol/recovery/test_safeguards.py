@@ -4,11 +4,11 @@
 ``test_command_safeguards.py`` for the operator's commands and for limited file systems.
 """
 
-from functools import partial
+from functools import cache, partial
 
 import pytest
 
-from tests.kit.patches import count_patches
+from tests.kit.patches import check_patch, interpreted_only
 from tests.peer import test_linearizable_sync as confirmation
 from tests.protocol.ensembles import test_full_disk as full_disk
 from tests.protocol.explorer.safeguards import wrap
@@ -20,7 +20,7 @@ from tests.protocol.recovery import (
     test_stepping_down as stepping_down,
 )
 from tests.protocol.recovery.disks import disk_states
-from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, interpreted_only, stub
+from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, stub
 from tests.simulator.mutants import Mutant
 from trioquorum.peer import run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard
@@ -63,12 +63,13 @@ def ignore_torn_snapshot(patch):
 def forget_to_extend(patch):
     """The stored disk states depend on this safeguard, so the matrix gets new ones."""
     async_stub(Completeness, "extend")(patch)
-    states = disk_states.__wrapped__()
-    patch.setattr(matrix, "disk_states", lambda peers: states)
+    patch.setattr(matrix, "disk_states", cache(disk_states.__wrapped__))
 
 
 def trust_any_replica(patch):
-    wrap(patch, EpochAgreement, "set_leader_summary")(lambda real, *args, usable, **options: real(*args, **options))
+    @wrap(patch, EpochAgreement, "set_leader_summary")
+    def always_usable(real, *args, **options):
+        return real(*args, **options | {"usable": True})
 
 
 def refuse_deletes(patch):
@@ -299,11 +300,10 @@ SAFEGUARDS = {
 }
 
 
-@pytest.mark.long
 @interpreted_only
 @pytest.mark.parametrize("name", SAFEGUARDS)
-def test_safeguard_can_still_be_removed(name, monkeypatch):
-    assert count_patches(SAFEGUARDS[name].remove, monkeypatch) > 0
+def test_patch_still_applies(name):
+    check_patch(SAFEGUARDS[name].remove)
 
 
 @pytest.mark.nightly

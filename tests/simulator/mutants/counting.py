@@ -20,7 +20,7 @@ TWO: Final = "LOGGED needs a quorum of two"
 def counted_before_the_own_flush(patch: pytest.MonkeyPatch) -> None:
     real = Learner.commit_early
 
-    def counted(self: Learner, *, sync_pending: bool) -> list[tuple[int, bytes]]:
+    def counted(self: Learner, *, sync_pending: bool = False) -> list[tuple[int, bytes]]:
         flushed, self._acked = self._acked, self._last_queued
         commit = real(self, sync_pending=sync_pending)
         self._acked = flushed

@@ -160,7 +160,7 @@ def checksums_of_the_log_not_looked_at(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("disk-format §5", "a vote matches the disk", kinds=("crash", "stop", "crash_all"), seeds=6)
 def log_not_replayed_at_start(patch: pytest.MonkeyPatch) -> None:
-    async def nothing(self: TxnLog, zxid: int) -> LogReader:
+    async def nothing(self: TxnLog, zxid: int, skip: object = None) -> LogReader:
         await trio.lowlevel.checkpoint()
         return LogReader(self.disk, [], {}, zxid, with_predecessor=False)
 
@@ -185,13 +185,11 @@ def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
         finally:
             _TAKING_OVER.reset(token)
 
-    async def unless(
-        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, **options: Any
-    ) -> int:
+    async def unless(disk: Disk, tree: DataTree, *args: Any, **options: Any) -> int:
         if _TAKING_OVER.get():
             await trio.lowlevel.checkpoint()
             return tree.last_zxid
-        return await write(disk, tree, events, chunk_bytes, compression, **options)
+        return await write(disk, tree, *args, **options)
 
     patch.setattr(Database, "replace", taking_over)
     patch.setattr(snapshot_files, "write_snapshot", unless)
@@ -210,7 +208,14 @@ def snapshot_of_the_leader_not_written(patch: pytest.MonkeyPatch) -> None:
 )
 def fuzzy_snapshot_named_by_its_end(patch: pytest.MonkeyPatch) -> None:
     async def write(
-        disk: Disk, tree: DataTree, events: Events, chunk_bytes: int, compression: Method, *, exact: bool, **_: Any
+        disk: Disk,
+        tree: DataTree,
+        events: Events,
+        chunk_bytes: int,
+        compression: Method = "",
+        *,
+        exact: bool = True,
+        **_: Any,
     ) -> int:
         assert not compression
         chunks = []
@@ -313,7 +318,7 @@ def prepared_file_is_taken_whatever_it_says(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("disk-format §6", "recovery claims only the epoch of its history", kinds=("crash", "crash_all"), seeds=12)
 def start_takes_the_accepted_epoch_for_the_current_one(patch: pytest.MonkeyPatch) -> None:
-    def recovered_epoch(last_zxid: int, *, current: int, accepted: int, unfinished: int) -> int:
+    def recovered_epoch(last_zxid: int, *, current: int, accepted: int, unfinished: int = -1) -> int:
         return accepted if last_zxid >> 32 > current else current
 
     patch.setattr("trioquorum.storage.epochs.recovered_epoch", recovered_epoch)

@@ -71,9 +71,12 @@ def a_leader_whose_disk_hangs_keeps_its_followers(patch: pytest.MonkeyPatch) -> 
 
 @mutant("quorum-protocol §15", RULE, seeds=2, peers=5, **AT_REST)
 def a_new_leader_waits_for_a_hanging_disk(patch: pytest.MonkeyPatch) -> None:
+    async def never_probe(self: Following) -> None:
+        await trio.sleep_forever()
+
     leader_is_cut_off = [pair for pair in permutations(range(5), 2) if 0 in pair]
     shape(patch, [*leader_is_cut_off, (2, 3), (3, 2), (3, 4), (4, 3)], hung=(2,))
-    patch.setattr(Following, "_probe_disk_on_silence", lambda self: trio.sleep_forever())
+    patch.setattr(Following, "_probe_disk_on_silence", never_probe)
     patch.setattr(EpochAgreement, "dispensable_laggards", lambda self: set())
 
 
