@@ -69,11 +69,9 @@ def schedules(night: Night) -> Iterator[Step]:
 
 
 def mutation(night: Night) -> Iterator[Step]:
-    """Generated bugs, which the simulator or the tests have to find."""
-    # The slice leaves out peer/ and pipeline/: the first pass over their tests alone takes four minutes.
-    packages = "--in /zab/ /tree/ /storage/ --checks tests/zab tests/tree tests/storage"
-    size = "--bugs 60 --found-min 75" if night.full else f"--bugs 30 --budget 5 --found-min 70 {packages}"
-    yield Step("bugs", f"python -m tests.simulator.mutate --sample {night.seed} {size}")
+    """The generated bugs of the pure core. A test must catch each one that is not recorded as equivalent."""
+    for number in night.slices():
+        yield Step(str(number), f"python -m tests.simulator.mutate --jobs 1 --slice {number}/{DAYS}")
 
 
 def instructions(_night: Night) -> Iterator[Step]:

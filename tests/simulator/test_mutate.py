@@ -1,19 +1,24 @@
 """The mutation tool generates valid bugs, and counts only the failures that a bug has caused."""
 
 import ast
+import builtins
 import os
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 from functools import cache
+from itertools import product
 
 import pytest
 
+from tests.simulator.mutate import __main__ as command
 from tests.simulator.mutate.checks import Check, seed_checks
+from tests.simulator.mutate.equivalents import read_equivalents
 from tests.simulator.mutate.hunting import Hunter, Journal
-from tests.simulator.mutate.places import ROOT, bugs_of, read_sources
+from tests.simulator.mutate.places import CORE, KINDS, ROOT, SERVER, bugs_of, read_sources
 from tests.simulator.mutate.planting import Planter
-from tests.simulator.mutate.score import is_too_low, likely, sample
+from tests.simulator.mutate.score import Verdict, likely, sample
 from tests.simulator.mutate.trial import Trial, run_forked
 from trioquorum import __version__
 from trioquorum.process.build import BUILD
@@ -22,10 +27,15 @@ pytestmark = pytest.mark.skipif(
     __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
 )
 
-BUGS = cache(lambda: [bug for file, source in read_sources().items() for bug in bugs_of(file, source)])
+
+@cache
+def bugs_in(patterns):
+    return [bug for file, source in read_sources(patterns).items() for bug in bugs_of(file, source)]
+
 
 CLAMP_FILE = "trioquorum/zab/__init__.py"
-"""An importable module that has no functions of its own."""
+DECIDE_FILE = "trioquorum/peer/__init__.py"
+"""Importable modules that have no functions of their own."""
 
 CLAMP = b"""
 def clamp(value):
@@ -36,42 +46,105 @@ def clamp(value):
 
 SOURCE = b"""
 def work(queue, limit):
-    if len(queue) > limit:
+    if 0 < len(queue) <= limit or queue.closed:
         queue.clear()
-        queue.refill()
-    invariant(len(queue) <= limit, "there is room")
+        queue.clear()
+    invariant(len(queue) < limit, "there is room")
     log.emit(queue)
-    link.send(queue)
+    link.send([it for it in queue if it.ready])
+"""
+
+DECIDE = b"""
+def decide(a, b, c):
+    if a and (
+        b  # A term may span lines.
+        or c
+    ):
+        return [it for it in (a, b) if 0 < it <= c < 2]
+    return (d := b - c) and a + 1 >= d
 """
 
 
-def test_every_mutation_kind_is_generated() -> None:
-    made = {(bug.kind, bug.planted(SOURCE).decode()) for bug in bugs_of("trioquorum/zab/x.py", SOURCE)}
-    assert {kind for kind, _ in made} == {"condition", "comparison", "call", "exchange", "twice"}
-    texts = [text for _, text in made]
-    assert any("if (not (len(queue) > limit)):" in text for text in texts)
-    assert any("len(queue) >= limit" in text for text in texts)
-    assert any("queue.refill()\n        queue.clear()" in text for text in texts)
-    assert any("link.send(queue); link.send(queue)" in text for text in texts)
-    assert all("log.emit(queue)" in text for text in texts), "what only reports is left alone"
-    assert all("len(queue) <= limit" in text for text in texts), "what only checks is left alone"
+def test_every_mutation_kind_is_generated_and_reports_are_left_alone() -> None:
+    bugs = bugs_of("trioquorum/zab/x.py", SOURCE)
+    assert {bug.kind for bug in bugs} == KINDS.keys()
+    assert {bug.change for bug in bugs} == {
+        "always `0 < len(queue) <= limit or queue.closed`",
+        "drop `0 < len(queue) <= limit`",
+        "drop `queue.closed`",
+        "drop `0 < len(queue)`",
+        "drop `len(queue) <= limit`",
+        "shift `0 < len(queue)`",
+        "shift `len(queue) <= limit`",
+        "omit `queue.clear()`",
+        "omit `queue.clear()` #2",
+        "omit `link.send([it for it in queue if it.ready])`",
+        "repeat `link.send([it for it in queue if it.ready])`",
+        "always `it.ready`",
+        "never `it.ready`",
+    }
+
+
+def test_names_survive_edits_elsewhere() -> None:
+    def names(source):
+        return {bug.name for bug in bugs_of("trioquorum/zab/x.py", source)}
+
+    assert names(SOURCE) < names(CLAMP + SOURCE.replace(b"    if ", b"    queue.sort()\n    if "))
+
+
+def test_each_mutant_changes_a_result_and_only_where_its_probe_says_so(monkeypatch) -> None:
+    """The hunt skips a check that has not triggered a bug, so a silent probe would hide that check."""
+    namespace = {}
+    exec(compile(DECIDE, str(ROOT / DECIDE_FILE), "exec"), namespace)  # noqa: S102
+    for probe in ("_probe", "_probe_comparison", "_probe_value"):
+        monkeypatch.setattr(builtins, probe, None, raising=False)
+    decide = namespace["decide"]
+    planter = Planter({DECIDE_FILE: DECIDE})
+    correct = {arguments: decide(*arguments) for arguments in product(range(-1, 3), repeat=3)}
+    triggered = planter.plant_probes(planter.probed_modules)
+    triggering = {}
+    for arguments, result in correct.items():
+        triggered.clear()
+        assert decide(*arguments) == result
+        triggering[arguments] = set(triggered)
+    for number, bug in enumerate(planter.bugs):
+        planter.plant(bug)
+        changed = [arguments for arguments, result in correct.items() if decide(*arguments) != result]
+        assert changed, bug.name
+        assert all(number in triggering[arguments] for arguments in changed), bug.name
 
 
 @pytest.mark.slow
 def test_mutants_are_valid_python() -> None:
-    bugs = BUGS()
-    assert len(bugs) > 1000
-    assert len({bug.name for bug in bugs}) > 0.99 * len(bugs)
+    bugs = bugs_in(SERVER)
+    assert len({bug.name for bug in bugs}) == len(bugs) > 1000
     for bug in sample(bugs, 200, 1):
         source = (ROOT / bug.file).read_bytes()
         planted = bug.planted(source)
         assert planted != source
+        assert planted.count(b"\n") == source.count(b"\n")
         ast.parse(planted)
 
 
 def test_larger_sample_extends_smaller_sample() -> None:
-    bugs = BUGS()
+    bugs = bugs_in(CORE)
     assert sample(bugs, 30, 7)[:10] == sample(bugs, 10, 7)
+
+
+def test_every_recorded_equivalent_is_a_mutant_of_the_core_with_a_reason() -> None:
+    equivalents = read_equivalents()
+    assert sorted(equivalents.keys() - {bug.name for bug in bugs_in(CORE)}) == []
+    assert all(equivalents.values())
+
+
+@pytest.mark.parametrize(
+    ("caught_by", "is_recorded", "error"),
+    [("a test", False, ""), ("", True, ""), ("", False, "SURVIVED"), ("a test", True, "NOT EQUIVALENT")],
+)
+def test_gate_accepts_exactly_the_recorded_survivors(caught_by, is_recorded, error):
+    bug = bugs_of(CLAMP_FILE, CLAMP)[0]
+    with pytest.raises(SystemExit, match=error) if error else nullcontext():
+        command.require_explanations([Verdict(bug, caught_by)], {bug.name} if is_recorded else set())
 
 
 @pytest.fixture
@@ -93,7 +166,7 @@ def hunt(kind, checks, directory, budget_s=60):
 
 def test_bug_is_caught_by_the_check_that_it_fails(clamp, tmp_path):
     checks = {"weak": lambda: clamp(3) is not None, "strong": lambda: clamp(3) == "low"}
-    assert hunt("condition", checks, tmp_path).caught_by == "file::strong"
+    assert hunt("always", checks, tmp_path).caught_by == "file::strong"
     assert clamp(3) == "low", "the bug is planted only in forked processes"
 
 
@@ -101,17 +174,13 @@ def test_comparison_is_triggered_only_at_its_boundary(clamp, tmp_path):
     checks = {"below": lambda: clamp(3) == "low", "above": lambda: clamp(30) == "high"}
     verdict = hunt("comparison", checks, tmp_path)
     assert (verdict.caught_by, verdict.triggering) == ("", 0)
-    assert verdict.describe(CLAMP).splitlines()[:4] == [
-        f"SURVIVED {CLAMP_FILE}:3:comparison:31 in clamp: tried 0 of the 0 checks that trigger it",
-        "      def clamp(value):",
-        "    - if value > 10:",
-        "    + if value >= 10:",
-    ]
+    name = f"{CLAMP_FILE}: clamp: shift `value > 10`"
+    assert verdict.describe() == f"SURVIVED {name} (line 3): tried 0 of the 0 checks that trigger it"
     assert hunt("comparison", checks | {"at": lambda: clamp(10) == "low"}, tmp_path).caught_by == "file::at"
 
 
 def test_check_that_fails_without_the_bug_catches_nothing(clamp, tmp_path):
-    verdict = hunt("condition", {"broken": lambda: clamp(3) == "neither"}, tmp_path)
+    verdict = hunt("always", {"broken": lambda: clamp(3) == "neither"}, tmp_path)
     assert (verdict.caught_by, verdict.triggering) == ("", 0)
 
 
@@ -124,18 +193,26 @@ def count_run(file):
 
 @pytest.mark.parametrize("failing_runs", [{2}, {2, 3, 4}], ids=["once", "from then on"])
 def test_flaky_check_catches_nothing(clamp, tmp_path, failing_runs):
-    verdict = hunt(
-        "condition", {"flaky": lambda: clamp(3) and count_run(tmp_path / "runs") not in failing_runs}, tmp_path
-    )
+    verdict = hunt("always", {"flaky": lambda: clamp(3) and count_run(tmp_path / "runs") not in failing_runs}, tmp_path)
     assert (verdict.caught_by, verdict.tried) == ("", 1)
 
 
 def test_resumed_hunt_runs_only_new_checks(clamp, tmp_path):
     checks = {"weak": lambda: clamp(3) and count_run(tmp_path / "runs")}
-    assert hunt("condition", checks, tmp_path, budget_s=0).tried == 0
-    assert hunt("condition", checks, tmp_path).tried == 1
-    assert hunt("condition", checks | {"strong": lambda: clamp(3) == "low"}, tmp_path).caught_by == "file::strong"
+    assert hunt("always", checks, tmp_path, budget_s=0).tried == 0
+    assert hunt("always", checks, tmp_path).tried == 1
+    assert hunt("always", checks | {"strong": lambda: clamp(3) == "low"}, tmp_path).caught_by == "file::strong"
     assert (tmp_path / "runs").stat().st_size == 2, "one survey and one trial"
+
+
+def test_workers_share_one_survey(clamp, tmp_path):
+    planter = Planter({CLAMP_FILE: CLAMP})
+    checks = [Check("file::counted", lambda _: "" if clamp(3) and count_run(tmp_path / "runs") else "failed")]
+    hunters = [Hunter(planter, Journal(tmp_path, planter.bugs), 0) for _ in range(2)]
+    for hunter in hunters:
+        hunter.survey(checks)
+        assert hunter.hunt(planter.bugs[0], checks).triggering == 1
+    assert (tmp_path / "runs").stat().st_size == 1
 
 
 def spin(_):
@@ -163,60 +240,31 @@ def test_check_that_does_not_return_fails(run, failure):
 def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
     planter = Planter({file: (ROOT / file).read_bytes()})
-    bug = next(it for it in planter.bugs if it.kind == "condition" and "outstanding" in it.before)
+    bug = next(it for it in planter.bugs if it.kind == "never" and "outstanding" in it.before)
     hunter = Hunter(planter, Journal(tmp_path, planter.bugs), 60)
     hunter.survey(seed_checks(1))
     assert hunter.hunt(bug, seed_checks(1)).caught_by == "seeds::0"
 
 
 @pytest.mark.long
-def test_command_reports_the_test_that_catches_a_bug(tmp_path):
-    bug = next(it for it in BUGS() if it.function == "_client_parts" and it.kind == "condition")
-    options = ["--in", bug.name, "--checks", "tests/zab/test_quorum.py", "--results", tmp_path, "--found-min", "100"]
-    command = [sys.executable, "-m", "tests.simulator.mutate", *options]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert f"caught   {bug.name} in _client_parts: tests/zab/test_quorum.py::test_" in ended.stdout
-    assert "Caught 1 of 1" in ended.stdout
+def test_command_names_the_test_that_catches_a_bug_and_fails_on_a_survivor(tmp_path):
+    caught = next(it for it in bugs_in(CORE) if it.function == "_client_parts" and it.kind == "never")
+    missed = next(it for it in bugs_in(CORE) if it.function == "select_only")
+    options = ["--in", caught.name, missed.name, "--checks", "tests/zab/test_quorum.py", "--jobs", "2"]
+    words = [sys.executable, "-m", "tests.simulator.mutate", *options, "--results", tmp_path]
+    ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert f"caught {caught.name} (line {caught.line}): tests/zab/test_quorum.py::test_" in ended.stdout
+    assert f"1 of 2 bugs are unexplained:\nSURVIVED {missed.name}" in ended.stderr
+    assert ended.returncode == 1
 
 
-def test_score_is_too_low_only_if_chance_cannot_explain_it():
-    assert not is_too_low(7, 10, 0.9)
-    assert is_too_low(42, 60, 0.9)
-
-
-def test_independent_statements_are_not_swapped() -> None:
+def test_comparison_that_only_keeps_a_maximum_is_not_shifted() -> None:
     source = b"""
-def work(self, key):
-    self.seen.add(key)
-    self.times[key] = 1
-    self.seen.clear()
-    self.told.discard(key)
-    self.tell(key)
-"""
-    made = {bug.before for bug in bugs_of("trioquorum/zab/x.py", source) if bug.kind == "exchange"}
-    assert made == {"self.told.discard(key)\n    self.tell(key)"}
-
-
-def test_equivalent_mutants_are_skipped() -> None:
-    source = b"""
-async def work(self, zxid):
+def work(self, zxid):
     if zxid > self.last:
         self.last = zxid
-    self.service = self.serve(zxid)
-    self.ready.set()
-    await self.service.run()
-    self.ready.set()
-    self.ready = None
 """
-    made = {(bug.kind, bug.before) for bug in bugs_of("trioquorum/zab/x.py", source)}
-    assert made == {
-        ("condition", "zxid > self.last"),
-        ("call", "self.ready.set()"),
-        ("call", "await self.service.run()"),
-        ("exchange", "self.ready.set()\n    await self.service.run()"),
-        ("exchange", "await self.service.run()\n    self.ready.set()"),
-        ("exchange", "self.ready.set()\n    self.ready = None"),
-    }
+    assert {bug.kind for bug in bugs_of("trioquorum/zab/x.py", source)} == {"always", "never"}
 
 
 def test_batch_size_conditions_are_not_mutated() -> None:
@@ -229,7 +277,7 @@ def work(names):
             yield name
 """
     made = {(bug.kind, bug.before) for bug in bugs_of("trioquorum/zab/x.py", source)}
-    assert made == {("condition", "number > LISTED_AT_ONCE")}
+    assert made == {("always", "number > LISTED_AT_ONCE"), ("never", "number > LISTED_AT_ONCE")}
 
 
 def test_detection_rate_confidence_interval() -> None:

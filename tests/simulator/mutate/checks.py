@@ -41,7 +41,7 @@ class Check:
 
     @property
     def key(self) -> str:
-        """The name of the saved results, which changes when the test's file is edited."""
+        """The name of the saved results, which changes when the test, its script or its helpers are edited."""
         return f"{self.name}@{self.version}"
 
 
@@ -91,7 +91,7 @@ class _Session:
     def pytest_runtestloop(self, session):
         if not session.testsfailed:
             items = sorted(session.items, key=lambda item: item.nodeid)
-            self._work([Check(item.nodeid, partial(self._run, item), _digest(item.path), item) for item in items])
+            self._work([Check(item.nodeid, partial(self._run, item), _version(item), item) for item in items])
         return True
 
     @pytest.hookimpl(tryfirst=True)
@@ -109,6 +109,18 @@ class _Session:
         return "\n".join(self._failures)
 
 
+def _version(item: pytest.Item) -> str:
+    """Return a digest of the test's module, the helper modules beside it, and the files among its parameters."""
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    scripts = [it for it in parameters if isinstance(it, Path) and it.is_file()]
+    return _digest(item.path, *_helpers(item.path.parent), *scripts)
+
+
 @cache
-def _digest(file: Path) -> str:
-    return hashlib.sha256(file.read_bytes()).hexdigest()[:8]
+def _helpers(directory: Path) -> list[Path]:
+    return sorted(it for it in directory.glob("*.py") if not it.name.startswith("test_"))
+
+
+@cache
+def _digest(*files: Path) -> str:
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:8]

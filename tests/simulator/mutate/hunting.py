@@ -1,14 +1,16 @@
 """Find a check that fails because of a bug, at the lowest cost.
 
 Each check first runs once on the correct code, with probes. This *survey* shows whether it passes, what it costs, and
-which bugs it triggers. It is shared by all bugs and samples. All results are saved, so a run can be resumed.
+which bugs it triggers. It is shared by all bugs and samples. All results are saved, so a run can be resumed, and
+parallel workers share one survey.
 """
 
+import fcntl
 import hashlib
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -45,13 +47,34 @@ class Journal:
         self._file = directory / f"{digest.hexdigest()[:12]}.jsonl"
         self._file.touch()
         self.outcomes: dict[str, dict[str, Outcome]] = defaultdict(dict)
-        for line in self._file.read_bytes().splitlines():
-            bug, check, outcome = msgspec.json.decode(line, type=tuple[str, str, Outcome])
-            self.outcomes[bug][check] = outcome
+        self._bytes_read = 0
+        self._read()
+
+    def _read(self) -> None:
+        """Read the complete lines that any worker has added since the last call."""
+        with self._file.open("rb") as file:
+            file.seek(self._bytes_read)
+            for line in file:
+                if line.endswith(b"\n"):
+                    bug, check, outcome = msgspec.json.decode(line, type=tuple[str, str, Outcome])
+                    self.outcomes[bug][check] = outcome
+                    self._bytes_read += len(line)
+
+    @contextmanager
+    def lock(self, test_file: str, *, wait: bool) -> Iterator[bool]:
+        """Yield whether this worker may survey ``test_file``. If so, ``outcomes`` has the other workers' results."""
+        with self._file.with_name(f"{test_file.replace('/', '.')}.lock").open("w") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            except BlockingIOError:
+                yield False
+            else:
+                self._read()
+                yield True
 
     def add(self, bug: str, check: Check, outcome: Outcome) -> None:
         self.outcomes[bug][check.key] = outcome
-        with self._file.open("ab") as file:
+        with self._file.open("ab", buffering=0) as file:
             file.write(msgspec.json.encode((bug, check.key, outcome)) + b"\n")
 
 
@@ -66,15 +89,23 @@ class Hunter:
 
     def survey(self, checks: Sequence[Check]) -> None:
         """Run the checks that have no saved outcome on the correct code."""
-        for _, group in groupby(checks, lambda check: check.file):
-            of_file = list(group)
-            while missing := [check for check in of_file if check.key not in self._surveyed]:
-                prepare = partial(self._planter.plant_probes, self._planter.probed_modules)
-                trials = [Trial(check, SURVEY_CPU_S, SURVEY_WALL_S) for check in missing]
-                for check, outcome in run_forked(trials, prepare):
-                    self._journal.add("", check, outcome)
-                    if outcome.failure:
-                        print(f"not used: {check.name}: {outcome.failure}", file=sys.stderr, flush=True)
+        for wait in (False, True):  # The second pass waits for the files that other workers have taken.
+            for file, group in groupby(self._unsurveyed(checks), lambda check: check.file):
+                with self._journal.lock(file, wait=wait) as taken:
+                    if taken:
+                        self._survey_file(list(group))
+
+    def _survey_file(self, checks: Sequence[Check]) -> None:
+        while missing := self._unsurveyed(checks):
+            prepare = partial(self._planter.plant_probes, self._planter.probed_modules)
+            trials = [Trial(check, SURVEY_CPU_S, SURVEY_WALL_S) for check in missing]
+            for check, outcome in run_forked(trials, prepare):
+                self._journal.add("", check, outcome)
+                if outcome.failure:
+                    print(f"not used: {check.name}: {outcome.failure}", file=sys.stderr, flush=True)
+
+    def _unsurveyed(self, checks: Sequence[Check]) -> list[Check]:
+        return [check for check in checks if check.key not in self._surveyed]
 
     def hunt(self, bug: Bug, checks: Sequence[Check]) -> Verdict:
         """Try the surveyed ``checks`` that trigger ``bug``, up to the first confirmed failure."""

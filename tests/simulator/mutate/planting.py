@@ -42,8 +42,8 @@ class Planter:
     def plant_probes(self, modules: Iterable[CodeType]) -> set[int]:
         """Patch in the ``probed_modules``, and return the set that collects the numbers of the triggered bugs.
 
-        A bug is triggered when its statement or condition runs; an off-by-one comparison only if both sides are equal.
-        A check that does not trigger a bug runs identically with and without it.
+        A bug is triggered when its code runs, and would give another result. A check that does not trigger a bug runs
+        identically with and without it.
         """
         triggered: set[int] = set()
 
@@ -52,7 +52,12 @@ class Planter:
                 triggered.add(number)
             return _OPERATORS[name](left, right)
 
-        vars(builtins).update(_probe=triggered.add, _probe_comparison=compare)
+        def observe(number, assumed, is_result, value):
+            if is_result or bool(value) is not assumed:
+                triggered.add(number)
+            return value
+
+        vars(builtins).update(_probe=triggered.add, _probe_comparison=compare, _probe_value=observe)
         for module in modules:
             self._replace(module)
         return triggered
@@ -79,18 +84,34 @@ class Planter:
 class _ProbeInserter(ast.NodeTransformer):
     def __init__(self, probes: Mapping[ast.AST, list[tuple[str, int]]]) -> None:
         self._probes = probes
+        self._terms: dict[ast.AST, tuple[bool, bool]] = {}
+        """For each term, the truth value that dropping it assumes, and whether it is also a result."""
+        self._conditions: set[ast.AST | None] = set()
 
     def visit(self, node):
         probes = self._probes.get(node, [])
+        position = self._terms.get(node)
+        self._conditions.update([getattr(node, "test", None), *getattr(node, "ifs", ())])
+        if isinstance(node, ast.BoolOp):
+            # Outside a condition, the last term is the result, so it matters by more than its truth.
+            result = None if node in self._conditions else node.values[-1]
+            self._terms |= {it: (isinstance(node.op, ast.And), it is result) for it in node.values}
+            self._conditions.update(it for it in node.values if it is not result)
         node = self.generic_visit(node)
         if isinstance(node, ast.stmt):
             return [*(ast.copy_location(ast.Expr(_call("_probe", number)), node) for _, number in probes), node]
-        for kind, number in sorted(probes):  # A comparison is replaced before the condition that it forms.
-            if kind == "comparison":
+        assumptions = {"always": (True, False), "never": (False, False), "term": position}
+        is_chain = any(kind == "link" for kind, _ in probes)
+        # A comparison is replaced before the condition or term that it forms.
+        for kind, number in sorted(probes, key=lambda probe: probe[0] != "comparison"):
+            if kind in assumptions:
+                probed = _call("_probe_value", number, *assumptions[kind])
+                probed.args.append(node)
+            elif is_chain:
+                probed = ast.BoolOp(ast.Or(), [_call("_probe", number), node])
+            else:
                 probed = _call("_probe_comparison", number, type(node.ops[0]).__name__)
                 probed.args += [node.left, node.comparators[0]]
-            else:
-                probed = ast.BoolOp(ast.Or(), [_call("_probe", number), node])
             node = ast.copy_location(probed, node)
         return node
 

@@ -7,13 +7,10 @@ from typing import Final
 
 import msgspec
 
-from tests.simulator.mutate.places import FOLDERS, Bug
+from tests.simulator.mutate.places import Bug
 
 DEVIATIONS: Final = 1.96
 """The number of standard deviations for a 95 % confidence interval."""
-
-FALSE_ALARMS: Final = 0.001
-"""The share of samples that may be rejected although the checks catch the required share of all bugs."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -25,13 +22,13 @@ class Verdict(msgspec.Struct, frozen=True):
     triggering: int = 0
     tried: int = 0
 
-    def describe(self, source: bytes) -> str:
-        """Return one line for a caught bug. For a survivor, add its diff against ``source``."""
-        title = f"{self.bug.name} in {self.bug.function}"
+    def describe(self, *, is_equivalent: bool = False) -> str:
+        """Return the verdict as one line. ``is_equivalent`` says whether the bug is recorded as harmless."""
+        title = f"{self.bug.name} (line {self.bug.line})"
         if self.caught_by:
-            return f"caught   {title}: {self.caught_by}: {self.failure[:100]}"
-        lines = [f"SURVIVED {title}: tried {self.tried} of the {self.triggering} checks that trigger it"]
-        return "\n    ".join(lines + self.bug.diff(source))
+            return f"{'NOT EQUIVALENT' if is_equivalent else 'caught'} {title}: {self.caught_by}: {self.failure[:100]}"
+        tried = f"tried {self.tried} of the {self.triggering} checks that trigger it"
+        return f"{'equivalent' if is_equivalent else 'SURVIVED'} {title}: {tried}"
 
 
 def sample(bugs: Sequence[Bug], count: int, seed: int) -> list[Bug]:
@@ -44,16 +41,14 @@ def sample(bugs: Sequence[Bug], count: int, seed: int) -> list[Bug]:
 def table(verdicts: Sequence[Verdict]) -> str:
     """Return a table of verdict counts by directory and kind of mutation."""
     kinds = sorted({verdict.bug.kind for verdict in verdicts})
-    groups = [(folder, [it for it in verdicts if it.bug.file.split("/")[1] == folder]) for folder in FOLDERS]
+    folders = sorted({verdict.bug.package for verdict in verdicts})
+    groups = [(folder, [it for it in verdicts if it.bug.package == folder]) for folder in folders]
     groups += [(kind, [it for it in verdicts if it.bug.kind == kind]) for kind in kinds]
     lines = [f"{'':12}{'bugs':>6}{'caught':>8}{'survived':>10}{'never triggered':>17}"]
     for name, group in [*groups, ("all", list(verdicts))]:
         survivors = [it for it in group if not it.caught_by]
         never = sum(not it.triggering for it in survivors)
         lines.append(f"{name:12}{len(group):6}{len(group) - len(survivors):8}{len(survivors):10}{never:17}")
-    caught = sum(bool(it.caught_by) for it in verdicts)
-    low, high = likely(caught, len(verdicts))
-    lines.append(f"Caught {caught} of {len(verdicts)}: of all bugs {low:.0%} to {high:.0%}, with 95 % confidence.")
     return "\n".join(lines)
 
 
@@ -65,9 +60,3 @@ def likely(found: int, tried: int) -> tuple[float, float]:
     middle = share + square / (2 * tried)
     margin = DEVIATIONS * math.sqrt(share * (1 - share) / tried + square / (4 * tried**2))
     return (middle - margin) / (1 + square / tried), (middle + margin) / (1 + square / tried)
-
-
-def is_too_low(caught: int, tried: int, share: float) -> bool:
-    """Return whether chance cannot explain catching so few bugs, if the checks catch ``share`` of all bugs."""
-    tail = sum(math.comb(tried, count) * share**count * (1 - share) ** (tried - count) for count in range(caught + 1))
-    return tail < FALSE_ALARMS
