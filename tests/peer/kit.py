@@ -16,8 +16,9 @@ from trioquorum.peer.electing import ElectionDriver
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.transport import Address, Link, Listener, Transports
 from trioquorum.wire.election import Notification, PeerState
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.election import Election
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.votes import Vote
 from trioquorum_transports.memory import MemoryNetwork
 
 E = TypeVar("E", bound=Event)

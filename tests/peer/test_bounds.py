@@ -25,8 +25,8 @@ from trioquorum.peer.frame_queue import FrameQueue
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.transport import Link
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_frames
-from trioquorum.zab.election import Vote
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.votes import Vote
 from trioquorum_transports.memory import MemoryNetwork
 
 # ----------------------------------------------------------------------------------------------------------------------

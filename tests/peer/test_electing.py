@@ -26,7 +26,8 @@ from trioquorum.wire.election import (
     encode_hello,
     encode_notification,
 )
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.election import Election
+from trioquorum.zab.votes import Vote
 from trioquorum_transports.tcp import TcpTransport
 
 SETTLE_S = 0.2

@@ -3,11 +3,12 @@
 from collections.abc import Iterable
 
 from trioquorum.wire.election import Notification, PeerState
-from trioquorum.zab.election import (
+from trioquorum.zab.election import Election
+from trioquorum.zab.quorum import Member, QuorumConfig
+from trioquorum.zab.votes import (
     ConnectAll,
     Done,
     Effect,
-    Election,
     FetchHistory,
     Send,
     SendAgain,
@@ -16,7 +17,6 @@ from trioquorum.zab.election import (
     Settle,
     Wait,
 )
-from trioquorum.zab.quorum import Member, QuorumConfig
 
 
 def members(

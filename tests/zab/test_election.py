@@ -12,13 +12,14 @@ from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.election_world import World, members
 from trioquorum.events import RoundStarted, VoteChanged, VoteHeard
 from trioquorum.wire.election import Notification, PeerState
-from trioquorum.zab.election import (
+from trioquorum.zab.election import Election
+from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.votes import (
     NO_VOTE,
     AskOracle,
     ConnectAll,
     Done,
     Effect,
-    Election,
     FetchHistory,
     NewerConfigSeen,
     Observe,
@@ -33,7 +34,6 @@ from trioquorum.zab.election import (
     Vote,
     Wait,
 )
-from trioquorum.zab.quorum import QuorumConfig
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Stories told to the election machine; the scripts say what they are about.

@@ -9,10 +9,11 @@ from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.election import Notification, PeerState
 from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.wire.records import ReconfigRequest
-from trioquorum.zab.election import Election, NewerConfigSeen
+from trioquorum.zab.election import Election
 from trioquorum.zab.learner_handshake import LearnerHandshake, check_learner_config, choose_initial_version
 from trioquorum.zab.membership import MembershipState, outranks
 from trioquorum.zab.reconfig import next_config, parse_config
+from trioquorum.zab.votes import NewerConfigSeen
 
 RANKS = {0: 0, 0x100000000: 0, 0x900000000: 0, 0x100000005: 1, 0x200000001: 2}
 HELD = (0, 0x100000005, 0x200000001)

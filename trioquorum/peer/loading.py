@@ -17,7 +17,7 @@ from trioquorum.peer.members import Members
 from trioquorum.storage.disk import Disk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.election import Connectivity, Notification, PeerState
-from trioquorum.zab.election import UNTRUSTED_ZXID
+from trioquorum.zab.votes import UNTRUSTED_ZXID
 
 ANNOUNCE_AFTER_S: Final = 0.25
 """A start that is faster than this announces nothing: its vote arrives before a new ensemble is founded."""

@@ -8,8 +8,9 @@ from tests.protocol.explorer.election import ElectionModel, Elections
 from tests.protocol.explorer.processes import Constant
 from tests.protocol.explorer.replica import Leading
 from tests.protocol.explorer.replication import Replication, ReplicationModel, World
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.election import Election
 from trioquorum.zab.standing import knowledge
+from trioquorum.zab.votes import Vote
 
 
 @dataclass(frozen=True)

@@ -18,10 +18,11 @@ from tests.zab.kit import show, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.election import PeerState
 from trioquorum.wire.zxid import zxid_epoch
-from trioquorum.zab import election as effects
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab import votes as effects
+from trioquorum.zab.election import Election
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.votes import Vote
 
 FAIR_TICKS_MAX = 12
 """A leader must be established within this many rounds of timers, once messages are delivered promptly."""

@@ -23,9 +23,10 @@ from trioquorum.wire.election import PeerState
 from trioquorum.wire.quorum import PacketType as P, QuorumPacket
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab import history_transfer, standing
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.election import Election
 from trioquorum.zab.gaps import Gap
 from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
+from trioquorum.zab.votes import Vote
 
 BUDGETS = ("terms", "writes", "syncs", "heartbeats", "crashes", "rejoins", "lost_disks", "transfers", "handovers")
 

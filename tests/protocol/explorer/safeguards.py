@@ -26,6 +26,7 @@ from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.standing import knowledge
+from trioquorum.zab.votes import NO_VOTE
 
 
 @dataclass(frozen=True)
@@ -334,7 +335,7 @@ def a_hub_fetches_the_best_history(patch):
 def a_pending_voter_offers_its_history(patch):
     @wrap(patch, Election, "_exchange_history")
     def only_with_candidates(real, self, sender, note):
-        return [] if note.leader == election.NO_VOTE else real(self, sender, note)
+        return [] if note.leader == NO_VOTE else real(self, sender, note)
 
 
 @safeguard("election-pending-everywhere", "which is not a candidate")

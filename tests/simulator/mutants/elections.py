@@ -9,7 +9,8 @@ import pytest
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer.following import Following
 from trioquorum.storage.database import Database
-from trioquorum.zab.election import Election, Vote
+from trioquorum.zab.election import Election
+from trioquorum.zab.votes import Vote
 
 KNOWS = "the leader is as up to date as its voters"
 NEVER = ("a healed ensemble serves", "every call of a client ends", "an abandoned session expires", "writes continue")

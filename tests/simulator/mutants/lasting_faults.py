@@ -13,9 +13,10 @@ from trioquorum.storage.database import Database
 from trioquorum.storage.disk import PurgeableDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import NowaitWriter
-from trioquorum.zab.election import Effect, Election, Send
+from trioquorum.zab.election import Election
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
+from trioquorum.zab.votes import Effect, Send
 
 AT_REST: Final[Any] = {"safety_s": 1.0, "settings": {"tick_time_ms": 500, "init_limit_ticks": 10}}
 """Settings for bugs that need no fault other than those of the checks on a quiescent ensemble."""
