@@ -9,6 +9,7 @@ from tests.protocol.explorer.processes import Constant
 from tests.protocol.explorer.replica import Leading
 from tests.protocol.explorer.replication import Replication, ReplicationModel, World
 from trioquorum.zab.election import Election
+from trioquorum.zab.reachability import Reachability
 from trioquorum.zab.standing import knowledge
 from trioquorum.zab.votes import Vote
 
@@ -23,19 +24,24 @@ class CopyingElections(Elections):
         return CopyingElectionModel(self)
 
 
-class CopyingElection(Election):
-    def _may_exchange_history(self):
+class CopyingReachability(Reachability):
+    def may_exchange_history(self, view):
         return False
 
-    def _best_linked(self):
+    def best_linked(self, view):
         """Vote for the best peer with a quorum, even if its history is worse than this peer's."""
-        able = [
-            (it.peer_epoch, it.zxid, sid) for sid, it in self._reports.items() if it.has_quorum and self._is_linked(sid)
-        ]
-        if not able or self._has_quorum(self._received_from):
-            able.append((self._initial.peer_epoch, self._initial.zxid, self._my_id))
+        linked = {sid: it for sid, it in self.reports.items() if self._is_linked(view, sid)}
+        able = [(it.peer_epoch, it.zxid, sid) for sid, it in linked.items() if it.has_quorum]
+        if not able or self.has_quorum(view, self.received_from):
+            able.append((view.initial.peer_epoch, view.initial.zxid, self._my_id))
         epoch, zxid, sid = max(able)
-        return Vote(sid, zxid, self.round, epoch)
+        return Vote(sid, zxid, view.round, epoch)
+
+
+class CopyingElection(Election):
+    def __init__(self, my_id, *configs, **options):
+        super().__init__(my_id, *configs, **options)
+        self._reachability = CopyingReachability(my_id, oracle=False)
 
 
 class CopyingElectionModel(ElectionModel):

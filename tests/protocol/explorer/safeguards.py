@@ -9,15 +9,16 @@ from msgspec.structs import replace
 from trioquorum.errors import PeerProtocolError
 from trioquorum.storage.applier import DigestCheck
 from trioquorum.zab import (
-    election,
     establishment,
     gaps,
     handshake,
     history_transfer,
     learner_effects as effects,
+    reachability,
     standing,
 )
 from trioquorum.zab.election import Election
+from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.establishment import Step
 from trioquorum.zab.handshake import EpochAgreement, Handover
 from trioquorum.zab.history_transfer import HistoryTransfer
@@ -25,6 +26,7 @@ from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.membership import MembershipState
+from trioquorum.zab.reachability import Reachability
 from trioquorum.zab.standing import knowledge
 from trioquorum.zab.votes import NO_VOTE
 
@@ -284,7 +286,7 @@ def an_incomplete_replica_reports_no_epoch(patch):
 
 
 def fetch_if(patch, condition):
-    for module in (history_transfer, election):
+    for module in (history_transfer, reachability):
         patch.setattr(module, "may_fetch", condition)
 
 
@@ -318,17 +320,17 @@ def votes_are_ordered_by_history(patch):
 
 @safeguard("election-cuts", "without the votes of a quorum")
 def an_election_needs_a_quorum(patch):
-    patch.setattr(Election, "_has_all_quorums", lambda self, sids: True)
+    patch.setattr(Electorate, "has_all_quorums", lambda self, sids: True)
 
 
 @safeguard("five-election-hub", "no leader is elected")
 def voters_consider_connectivity(patch):
-    patch.setattr(Election, "supports_strict_mode", lambda self: False)
+    patch.setattr(Reachability, "supports_strict_mode", lambda self, view: False)
 
 
 @safeguard("five-election-hub", "no leader is elected")
 def a_hub_fetches_the_best_history(patch):
-    patch.setattr(Election, "_may_exchange_history", lambda self: False)
+    patch.setattr(Reachability, "may_exchange_history", lambda self, view: False)
 
 
 @safeguard("election-pending-everywhere", "no leader is elected")
@@ -340,14 +342,15 @@ def a_pending_voter_offers_its_history(patch):
 
 @safeguard("election-pending-everywhere", "which is not a candidate")
 def a_pending_voter_reports_no_quorum(patch):
-    patch.setattr(Election, "_is_candidate", lambda self: True)
+    patch.setattr(Electorate, "is_candidate", lambda self: True)
 
 
 @safeguard("election-lost-disk", "follows the deposed leader")
 def an_empty_voter_trusts_no_single_leader(patch):
     @wrap(patch, Election, "_may_join_directly")
     def trust(real, self, note):
-        return real(self, note) or (self._strict and self._committed.contains_quorum(self._reported_followers(note)))
+        is_followed = self._electorate.committed.contains_quorum(self._reported_followers(note))
+        return real(self, note) or (self._reachability.strict and is_followed)
 
 
 @safeguard("lost-disk-deposed", "without delivered writes")

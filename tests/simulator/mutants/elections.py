@@ -10,6 +10,7 @@ from tests.simulator.mutants.mutant import mutant
 from trioquorum.peer.following import Following
 from trioquorum.storage.database import Database
 from trioquorum.zab.election import Election
+from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.votes import Vote
 
 KNOWS = "the leader is as up to date as its voters"
@@ -35,10 +36,10 @@ def vote_with_what_is_applied(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §5.2", "an election needs a quorum", kinds=("partition", "cut"), seeds=3)
 def elected_by_one_vote(patch: pytest.MonkeyPatch) -> None:
-    def any_will_do(self: Election, sids: Iterable[int]) -> bool:
+    def any_will_do(self: Electorate, sids: Iterable[int]) -> bool:
         return bool(list(sids))
 
-    patch.setattr(Election, "_has_all_quorums", any_will_do)
+    patch.setattr(Electorate, "has_all_quorums", any_will_do)
 
 
 @mutant("quorum-protocol §5.2", KNOWS, kinds=("crash", "crash_all", "crash_at"), seeds=6)

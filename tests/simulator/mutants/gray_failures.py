@@ -16,10 +16,10 @@ from trioquorum.peer.health import Health
 from trioquorum.peer.learner_master import LearnerHandler
 from trioquorum.simulator import gray_failures
 from trioquorum.simulator.gray_failures import RULE, GrayFailure
-from trioquorum.zab.election import Election
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.leader_placement import LeaderReport
+from trioquorum.zab.reachability import Reachability
 
 SOURCE: Final = "quorum-protocol §5.3"
 GIVES_WAY: Final = "a slow leader hands over to a healthy peer"
@@ -47,13 +47,13 @@ HUB: Final = list(permutations((0, 2, 3, 4), 2))
 def votes_do_not_say_who_is_reached(patch: pytest.MonkeyPatch) -> None:
     """Disable connectivity-aware voting, which ZooKeeper lacks."""
     shape(patch, HUB)
-    patch.setattr(Election, "supports_strict_mode", lambda self: False)
+    patch.setattr(Reachability, "supports_strict_mode", lambda self, view: False)
 
 
 @mutant(SOURCE, RULE, seeds=2, peers=5, **AT_REST)
 def nobody_lends_its_history(patch: pytest.MonkeyPatch) -> None:
     shape(patch, [*HUB, (0, 1), (1, 0)], behind=True)
-    patch.setattr(Election, "_may_exchange_history", lambda self: False)
+    patch.setattr(Reachability, "may_exchange_history", lambda self, view: False)
 
 
 @mutant(SOURCE, RULE, seeds=2, **AT_REST)

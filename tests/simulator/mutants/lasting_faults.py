@@ -47,7 +47,7 @@ def links_begin_with_what_was_said_last(patch: pytest.MonkeyPatch) -> None:
         return effects
 
     def link_up(self: Any, sid: int) -> list[Effect]:
-        self._disconnected.discard(sid)
+        self._reachability.disconnected.discard(sid)
         return [Send(sid, getattr(self, "said_last", None) or self._notification())]
 
     patch.setattr(Election, "_finish", finished)

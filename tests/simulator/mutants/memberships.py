@@ -12,6 +12,7 @@ from trioquorum.peer.following import Following
 from trioquorum.storage.epochs import Membership
 from trioquorum.zab import leader
 from trioquorum.zab.election import Election
+from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.leader import Leader, Proposal
 from trioquorum.zab.learner_effects import SetLastSeen
 from trioquorum.zab.quorum import QuorumConfig
@@ -124,14 +125,15 @@ def votes_of_removed_members_count(patch: pytest.MonkeyPatch) -> None:
     def remembers(self: Any, committed: QuorumConfig, *others: Any) -> None:
         self.ever = getattr(self, "ever", frozenset()) | committed.voters
         real(self, committed, *others)
-        self._voters |= self.ever
-        self.others = tuple(sorted(self._voters - {self._my_id}))
+        self._electorate.voters |= self.ever
+        self._electorate.includes_me = self.my_id in self._electorate.voters
+        self.others = tuple(sorted(self._electorate.voters - {self.my_id}))
 
     def enough(self: Any, sids: Collection[int]) -> bool:
-        return len(set(sids)) > len(self._committed.voters) // 2
+        return len(set(sids)) > len(self.committed.voters) // 2
 
     patch.setattr(Election, "set_configs", remembers)
-    patch.setattr(Election, "_has_all_quorums", enough)
+    patch.setattr(Electorate, "has_all_quorums", enough)
 
 
 @mutant("quorum-protocol §19.3", "a proposed membership first, then its ACK", **STORM)
