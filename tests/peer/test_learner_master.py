@@ -11,6 +11,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from tests.protocol.upstream.kit import PROTOCOL, dial, raw_voter
 from tests.storage.kit import directory, load
 from trioquorum.client import Client
+from trioquorum.config import Settings
 from trioquorum.errors import ConnectFailed
 from trioquorum.limits import Limits
 from trioquorum.peer import following, history_sender, learner_sync
@@ -22,6 +23,7 @@ from trioquorum.testing.network import QUORUM_PORT
 from trioquorum.transport import Address, Link
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import (
+    FRAME_BYTES_MAX,
     LEADER_INFO_BYTES,
     LearnerInfo,
     PacketType,
@@ -30,6 +32,7 @@ from trioquorum.wire.quorum import (
     encode_leader_info,
     frame_limit,
 )
+from trioquorum.zab.sync_plan import SnapshotReason
 from trioquorum_transports.memory import MemoryNetwork
 
 AT_ONCE = 100
@@ -153,8 +156,8 @@ class PurgedDisk(MemoryDisk):
         return await super().size(name)
 
 
-async def test_log_purged_during_sync_yields_no_records() -> None:
+async def test_log_purged_during_sync_is_reported_as_unavailable() -> None:
     disk = PurgedDisk(directory({0: DataTree()}, [1, 2, 3], [4, 5], [6]))
     db = await load(disk, limits=Limits(committed_log_txns_max=2))
     disk.full = True
-    assert await disk_records(db, 2, 0.33) is None
+    assert await disk_records(db, Settings(), 2, FRAME_BYTES_MAX) is SnapshotReason.LOG_UNAVAILABLE

@@ -7,6 +7,7 @@ from hypothesis import given, strategies as st
 
 from tests.protocol.scripts.runner import Command, run_script, scripts
 from tests.zab.kit import show_all, zx
+from trioquorum.config import Settings
 from trioquorum.events import Events
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
@@ -14,7 +15,7 @@ from trioquorum.peer.learner_sync import plan_history
 from trioquorum.pipeline.observer_feed import RetainedCommits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.wire.quorum import PacketType, QuorumPacket
+from trioquorum.wire.quorum import FRAME_BYTES_MAX, PacketType, QuorumPacket
 
 
 class Stage:
@@ -81,6 +82,6 @@ async def test_observer_at_epoch_start_gets_empty_diff() -> None:
     disk = MemoryDisk()
     db = await Database.load(disk, disk, Limits(), Events(), slow_flush_ms=0)
     begun = zx("1.0")
-    plan = plan_history(db, begun, None, begun)
+    plan = plan_history(db, Settings(), begun, FRAME_BYTES_MAX, None, begun)
     assert (plan.mode, plan.zxid, plan.current, plan.proposals) == ("DIFF", begun, begun, [])
-    assert plan_history(db, begun, None).mode == "SNAP"
+    assert plan_history(db, Settings(), begun, FRAME_BYTES_MAX, None).mode == "SNAP"

@@ -11,6 +11,7 @@ from tests.zab.kit import payload, show, show_all, zx
 from trioquorum.zab.sync_plan import (
     DiskRecords,
     Record,
+    SnapshotReason,
     SyncThrottle,
     SyncView,
     log_size_usable,
@@ -44,7 +45,8 @@ def stage() -> Callable[[Command], str]:
         plan = plan_sync(peer, view, DiskRecords(disk) if wanted and disk is not None else None)
         assert all(data == payload(zxid) for zxid, data in plan.proposals)
         source = " (disk)" if wanted and disk is not None else ""
-        first = f"{show(peer)}{source}: {plan.mode} {show(plan.zxid)}"
+        reason = f" ({plan.reason.name})" if plan.reason else ""
+        first = f"{show(peer)}{source}: {plan.mode} {show(plan.zxid)}{reason}"
         return f"{first}, {show_all(zxid for zxid, _ in plan.proposals)}, forward from {show(plan.current)}"
 
     return run
@@ -61,6 +63,19 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
 )
 def test_log_is_used_when_small_relative_to_snapshot(log: int, snapshot: int, factor: float, usable: bool) -> None:
     assert log_size_usable(log, snapshot, factor) is usable
+
+
+@pytest.mark.parametrize(
+    ("disk", "reason"),
+    [
+        (None, SnapshotReason.GAP),
+        (DiskRecords([]), SnapshotReason.LOG_UNAVAILABLE),
+        (SnapshotReason.LOG_TOO_LARGE, SnapshotReason.LOG_TOO_LARGE),
+    ],
+)
+def test_unusable_log_matters_only_if_memory_does_not_suffice(disk, reason):
+    view = SyncView(last_processed=4, committed=[(3, payload(3)), (4, payload(4))])
+    assert [plan_sync(peer, view, disk).reason for peer in (2, 3, 4, 5)] == [reason, None, None, None]
 
 
 @given(st.data())
@@ -88,6 +103,7 @@ def test_sync_plan_reproduces_leader_history(data: st.DataObject) -> None:
 
     view = SyncView(last_processed=last_processed, committed=committed)
     plan = plan_sync(peer, view, disk if should_read_log(peer, view) else None)
+    assert (plan.mode == "SNAP") == (plan.reason is not None)
     if plan.mode == "SNAP":
         assert plan.zxid == plan.current == last_processed
         assert not plan.proposals

@@ -63,7 +63,7 @@ class HistorySender:
         load_s = 0.0 if plan.mode == "DIFF" else self._context.db.tree.estimated_bytes / LOAD_BYTES_PER_S
         self.grace_s = load_s
         if plan.mode == "SNAP":
-            await self._send_snapshot()
+            await self._send_snapshot(plan.zxid)
         else:
             tree, digest = self._context.db.tree, None
             if tree.keeps_digest and not isinstance(self._link, JavaLink):
@@ -104,10 +104,10 @@ class HistorySender:
             await self._send(frame)
         await trio.lowlevel.checkpoint()
 
-    async def _send_snapshot(self) -> None:
+    async def _send_snapshot(self, zxid: int) -> None:
         """Send SNAP, then the fuzzy snapshot in bounded chunks, then an empty frame."""
         tree = self._context.db.tree
-        await self._send(encode_packets([QuorumPacket(PacketType.SNAP, tree.last_zxid)]))
+        await self._send(encode_packets([QuorumPacket(PacketType.SNAP, zxid)]))
         for chunk in body_chunks(tree, self._context.config.limits.snapshot_chunk_bytes):
             # A single znode may exceed the learner's frame limit.
             for at in range(0, len(chunk), SYNC_FRAME_BYTES):

@@ -17,8 +17,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+import msgspec
 import trio
 
+from trioquorum.config import Settings
 from trioquorum.errors import LinkClosed, StorageError
 from trioquorum.peer.client_gate import wait_idle
 from trioquorum.peer.context import PeerContext
@@ -26,14 +28,16 @@ from trioquorum.peer.history_sender import TXNS_PER_CHECKPOINT
 from trioquorum.peer.learner_master import JoinedLearner, LearnerPort
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage.database import Database
-from trioquorum.wire.quorum import FRAME_BYTES_MAX, PACKET_BYTES
+from trioquorum.wire.quorum import PACKET_BYTES
 from trioquorum.zab.sync_plan import (
     DiskRecords,
     Record,
+    SnapshotReason,
     SyncPlan,
     SyncThrottle,
     SyncView,
     log_size_usable,
+    plan_snapshot,
     plan_sync,
     should_read_log,
 )
@@ -57,13 +61,11 @@ class LearnerSync:
 
     async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
         """Send a learner the committed history, and queue all later proposals in its outbox (§9, §10)."""
-        db = self._context.db
-        size_factor, frame_max = self._context.config.snapshot_size_factor, handler.frame_bytes_max
-        disk = await disk_records(db, learner_zxid, size_factor, frame_max)
+        db, config = self._context.db, self._context.config
+        disk = await disk_records(db, config, learner_zxid, handler.frame_bytes_max)
         await self._wait_until_synchronizable(handler, learner_zxid)
         # No checkpoint from here to forward_to: planning and registering are one atomic step (§10).
-        forced = self._context.config.force_snapshot_sync
-        plan = plan_history(db, learner_zxid, disk, force_snapshot=forced, frame_bytes_max=frame_max)
+        plan = plan_history(db, config, learner_zxid, handler.frame_bytes_max, disk)
         self.limit_request_size()
         handler.begin_sync(self._snapshot_syncs if plan.mode == "SNAP" else self._diff_syncs, plan)
         forward_after = partial(self._service.forward_to, handler.sid, handler.outbox, participant=handler.participant)
@@ -112,51 +114,50 @@ class LearnerSync:
 
 
 async def disk_records(
-    db: Database, learner_zxid: int, size_factor: float, frame_bytes_max: int = FRAME_BYTES_MAX
-) -> DiskRecords | None:
-    """Read the log records that a DIFF may need, before planning. ``size_factor`` is snapshotSizeFactor.
+    db: Database, settings: Settings, learner_zxid: int, frame_bytes_max: int
+) -> DiskRecords | SnapshotReason | None:
+    """Read the log records that a DIFF may need, before planning.
 
-    Returns ``None`` if the log is not needed or not usable, or a record exceeds the learner's frame limit.
+    Returns ``None`` if the log is not needed, and the reason if it cannot be used.
     """
     await trio.lowlevel.checkpoint()
-    if not should_read_log(learner_zxid, _sync_view(db)):
+    if not should_read_log(learner_zxid, _sync_view(db, settings)):
         return None
     try:
         log_bytes, snapshot_bytes = await db.log_sizes(learner_zxid)
     except StorageError:
-        return None  # A log file was purged meanwhile; fall back to a snapshot.
-    if not log_size_usable(log_bytes, snapshot_bytes, size_factor):
-        return None
+        return SnapshotReason.LOG_UNAVAILABLE  # A log file was purged meanwhile.
+    if not log_size_usable(log_bytes, snapshot_bytes, settings.snapshot_size_factor):
+        return SnapshotReason.LOG_TOO_LARGE
     records = await db.read_log(learner_zxid)
     for at in range(0, len(records), TXNS_PER_CHECKPOINT):
         if _exceeds_frame_limit(records[at : at + TXNS_PER_CHECKPOINT], frame_bytes_max):
-            return None
+            return SnapshotReason.FRAME_LIMIT
         await trio.lowlevel.checkpoint()
     return DiskRecords(records)
 
 
 def plan_history(
     db: Database,
+    settings: Settings,
     learner_zxid: int,
-    disk: DiskRecords | None,
+    frame_bytes_max: int,
+    disk: DiskRecords | SnapshotReason | None,
     epoch_zxid: int = 0,
-    *,
-    force_snapshot: bool = False,
-    frame_bytes_max: int = FRAME_BYTES_MAX,
 ) -> SyncPlan:
-    """Plan the synchronization of a learner at ``learner_zxid``.
+    """Plan the synchronization of a learner at ``learner_zxid``; ``disk`` is the result of ``disk_records``.
 
     ``epoch_zxid`` is the start of an observer master's epoch. A learner that the leader synchronized to that zxid has
     the same history as the observer master, which reports the last transaction before it. If a transaction exceeds
     ``frame_bytes_max``, the plan is a snapshot, which can be split anywhere.
     """
+    view = _sync_view(db, settings)
     if db.last_zxid < learner_zxid == epoch_zxid:
-        return SyncPlan(mode="DIFF", zxid=epoch_zxid, current=epoch_zxid)
-    view = _sync_view(db, force_snapshot=force_snapshot)
+        view = msgspec.structs.replace(view, last_processed=epoch_zxid)  # Even a snapshot must not move it backwards.
     plan = plan_sync(learner_zxid, view, disk)
     of_memory = max(len(plan.proposals) - len(view.committed), 0)
     if _exceeds_frame_limit(plan.proposals[of_memory:], frame_bytes_max):
-        return plan_sync(learner_zxid, _sync_view(db, force_snapshot=True), None)
+        return plan_snapshot(view, SnapshotReason.FRAME_LIMIT)
     return plan
 
 
@@ -164,5 +165,6 @@ def _exceeds_frame_limit(records: Sequence[Record], frame_bytes_max: int) -> boo
     return any(len(payload) > frame_bytes_max - PACKET_BYTES for _, payload in records)
 
 
-def _sync_view(db: Database, *, force_snapshot: bool = False) -> SyncView:
-    return SyncView(last_processed=db.last_zxid, committed=db.committed_log.records(), force_snapshot=force_snapshot)
+def _sync_view(db: Database, settings: Settings) -> SyncView:
+    committed = db.committed_log.records()
+    return SyncView(last_processed=db.last_zxid, committed=committed, force_snapshot=settings.force_snapshot_sync)

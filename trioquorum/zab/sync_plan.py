@@ -5,7 +5,7 @@ A joining learner reports its last logged zxid. The position of that zxid in the
 =====  ==============================================================================================
 DIFF   the learner has a prefix of this history: send the transactions after it
 TRUNC  it has transactions that were never committed: truncate them, then send what it lacks
-SNAP   the position is unknown, or older than the retained log: send the whole tree
+SNAP   neither is possible or cheaper, for a ``SnapshotReason``: send the whole tree
 =====  ==============================================================================================
 
 The newest transactions are in memory, in the committed log; older ones are read from the log on disk if that is cheaper
@@ -21,6 +21,7 @@ SNAP.
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from enum import Enum
 from typing import Literal
 
 import msgspec
@@ -29,6 +30,18 @@ from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 Record = tuple[int, bytes]
 """zxid and payload of a transaction."""
+
+
+class SnapshotReason(Enum):
+    """Why a learner is sent a snapshot. The values are logged, and §9 lists them."""
+
+    FORCED = "force_snapshot_sync is set"
+    NO_DATA = "the learner has no usable data"
+    UNKNOWN_ZXID = "the learner's last zxid is not in the log"
+    LOG_TOO_LARGE = "the log exceeds snapshot_size_factor"
+    LOG_UNAVAILABLE = "the required log is missing or unreadable"
+    GAP = "there is a gap before the transactions in memory"
+    FRAME_LIMIT = "a transaction exceeds the learner's frame limit"
 
 
 class SyncView(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,13 +69,14 @@ class SyncPlan(msgspec.Struct, kw_only=True):
     """A synchronization: the ``mode`` packet with ``zxid``, then each of ``proposals`` as PROPOSAL and COMMIT.
 
     ``current`` is the learner's last zxid afterwards; forwarding starts after it. For SNAP, ``zxid`` and ``current``
-    are the view's last processed zxid, and there are no proposals.
+    are the view's last processed zxid, there are no proposals, and ``reason`` is set.
     """
 
     mode: Literal["DIFF", "TRUNC", "SNAP"]
     zxid: int
     current: int
     proposals: list[Record] = msgspec.field(default_factory=list)
+    reason: SnapshotReason | None = None
 
 
 def log_size_usable(log_bytes: int, snapshot_bytes: int, size_factor: float) -> bool:
@@ -84,29 +98,37 @@ def should_read_log(peer_zxid: int, view: SyncView) -> bool:
     return not view.force_snapshot and peer_zxid not in (-1, view.last_processed) and peer_zxid < view.bounds[0]
 
 
-def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | None = None) -> SyncPlan:
+def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | SnapshotReason | None = None) -> SyncPlan:
     """Plan the sync of a learner whose last logged zxid is ``peer_zxid``, following the table in §9.
 
-    ``disk`` holds the records read for ``should_read_log``, or is ``None`` if there are none or they are too large.
+    ``disk`` holds the records read for ``should_read_log``, or the reason why the log cannot be used. It is ``None`` if
+    the log was not needed when the driver checked.
     """
-    snapshot = SyncPlan(mode="SNAP", zxid=view.last_processed, current=view.last_processed)
     first, last = view.bounds
     if view.force_snapshot:
-        return snapshot
+        return plan_snapshot(view, SnapshotReason.FORCED)
     if peer_zxid == view.last_processed:
         return SyncPlan(mode="DIFF", zxid=peer_zxid, current=peer_zxid)
+    if peer_zxid in (-1, 0):
+        return plan_snapshot(view, SnapshotReason.NO_DATA)
     if peer_zxid > last and not _is_epoch_start(peer_zxid):
         return SyncPlan(mode="TRUNC", zxid=last, current=last)
     queue = _PlanBuilder(peer_zxid, target=last)
-    if first <= peer_zxid <= last:
-        queue.add(view.committed)
-    elif peer_zxid < first and disk is not None and disk.records and disk.records[0][0] <= peer_zxid:
+    if peer_zxid < first:
+        if not isinstance(disk, DiskRecords):
+            return plan_snapshot(view, disk or SnapshotReason.GAP)
+        if not disk.records or disk.records[0][0] > peer_zxid:
+            return plan_snapshot(view, SnapshotReason.LOG_UNAVAILABLE)
         queue.add(disk.records, first)
         if queue.reached < first:
-            # There is a gap between the records from disk and the committed log.
-            return snapshot
-        queue.add(view.committed)
-    return queue.plan or snapshot
+            return plan_snapshot(view, SnapshotReason.GAP if queue.plan else SnapshotReason.UNKNOWN_ZXID)
+    queue.add(view.committed)
+    return queue.plan or plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
+
+
+def plan_snapshot(view: SyncView, reason: SnapshotReason) -> SyncPlan:
+    """Return the plan that sends the whole tree."""
+    return SyncPlan(mode="SNAP", zxid=view.last_processed, current=view.last_processed, reason=reason)
 
 
 def _is_epoch_start(zxid: int) -> bool:
