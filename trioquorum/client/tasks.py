@@ -23,14 +23,16 @@ from trioquorum.runtime.loops import on_trio
 async def task_group() -> AsyncIterator[TaskGroup]:
     """Open a task group that re-raises a single exception, including ``SystemExit``, without an exception group.
 
-    Session expiry or connection loss is also raised as one exception, however many tasks it affects.
+    Session expiry or connection loss is also raised as one exception, however many tasks it affects. An exception
+    replaces a simultaneous cancellation from outside, which Trio raises again at the next checkpoint.
     """
     alone: BaseException | None = None
     try:
         async with anyio.create_task_group() as tasks:
             yield tasks
     except BaseExceptionGroup as group:
-        alone = group.exceptions[0] if len(group.exceptions) == 1 else common_reason(group)
+        errors = group.split(anyio.get_cancelled_exc_class())[1] or group
+        alone = errors.exceptions[0] if len(errors.exceptions) == 1 else common_reason(errors)
         if alone is None:
             raise
     if alone is not None:
