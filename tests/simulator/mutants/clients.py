@@ -1,7 +1,7 @@
 """Bugs that clients can observe: wrong replies, wrong timing and wrong order."""
 
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
@@ -74,7 +74,16 @@ def missed_events_not_made_up_for(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("client-protocol §11", "only requested events are delivered, and only once", workloads=("watching",), seeds=4)
 def watch_tells_again(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(WatchTable, "_triggered_here", lambda self, path: tuple(self._at(path)))
+    """The watch is removed from the table, so ``checkWatches`` sees nothing wrong. Only the second event shows it."""
+    real = WatchTable._triggered_here
+    notified: dict[tuple[WatchTable, str], Sequence[Watcher]] = {}
+
+    def triggered(self: WatchTable, path: str) -> Sequence[Watcher]:
+        earlier = notified.get((self, path), ())
+        notified[self, path] = watchers = real(self, path)
+        return tuple(dict.fromkeys((*watchers, *earlier)))
+
+    patch.setattr(WatchTable, "_triggered_here", triggered)
 
 
 @mutant("client-protocol §20.1", "replies are sent in request order", seeds=4)

@@ -1,7 +1,7 @@
 """Bugs in what is written to disk, and when."""
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 from zlib import adler32
@@ -12,6 +12,8 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.errors import DiskFailed
 from trioquorum.events import Events
+from trioquorum.peer.leading import Leading
+from trioquorum.pipeline.learner_effects import LearnerEffects
 from trioquorum.storage import log_format, retention, snapshot_files
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.compression import Method
@@ -34,12 +36,12 @@ TORN: Final = {"torn_rate": 0.9, "garbage_rate": 0.9, "zeros_rate": 0.9}
 PROMISE: Final = "acceptedEpoch first, then ACKEPOCH"
 
 
-def _told_early(patch: pytest.MonkeyPatch, role: str) -> None:
+def _told_early(patch: pytest.MonkeyPatch, on_flushed: Callable[..., None]) -> None:
     real = LogQueue.append
 
     def append(self: LogQueue, records: Sequence[tuple[int, bytes]]) -> int:
         size = real(self, records)
-        if self.on_flushed.__name__ == role:
+        if self.on_flushed.__name__ == on_flushed.__name__:
             self.on_flushed(records[-1][0])
         return size
 
@@ -48,14 +50,14 @@ def _told_early(patch: pytest.MonkeyPatch, role: str) -> None:
 
 @mutant("design §4", ACK, flush_s=0.005)
 def follower_acknowledges_what_it_has_not_flushed(patch: pytest.MonkeyPatch) -> None:
-    _told_early(patch, "flushed")
+    _told_early(patch, LearnerEffects.flushed)
 
 
 @mutant(
     "design §4, quorum-protocol §16.4", COMMIT, "the leader's log first, then LOGGED", kinds=("slow_disk",), seeds=6
 )
 def leader_counts_itself_before_its_flush(patch: pytest.MonkeyPatch) -> None:
-    _told_early(patch, "_logged")
+    _told_early(patch, Leading._logged)
 
 
 def _reordered(patch: pytest.MonkeyPatch, step: str, early: type, *, last: bool = False) -> None:
