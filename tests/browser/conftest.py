@@ -13,6 +13,8 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, Request, Route, expect, sync_playwright
 
+from tests.kit.children import child_commands
+
 WITHIN_S = 45
 """Timeout for an ensemble to start or stop on a busy machine; not a performance bound."""
 
@@ -79,12 +81,9 @@ class RunningEnsemble(Started):
 
     def process_of(self, peer: int) -> int:
         """Return the pid of a running peer, found by its command line among the ensemble's child processes."""
-        # Trio starts processes in threads of its own, and a child is listed under the thread that made it.
-        lists = Path(f"/proc/{self._process.pid}/task").glob("*/children")
-        for pid in [pid for children in lists for pid in children.read_text().split()]:
-            words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+        for pid, words in child_commands(self._process.pid).items():
             if "--id" in words and words[words.index("--id") + 1] == str(peer):
-                return int(pid)
+                return pid
         raise AssertionError(f"peer {peer} does not run")
 
 

@@ -3,6 +3,8 @@
 import asyncio
 import subprocess
 import threading
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from trioquorum.client import connect_tcp
 from trioquorum.config import load_peers_toml
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import Event, Events, PeerStarted
+from trioquorum.storage.disk import LOCK_FILE
 
 pytestmark = pytest.mark.realtime
 
@@ -102,10 +105,18 @@ async def test_the_server_does_not_share_the_programs_thread_limit(tmp_path: Pat
         nursery.cancel_scope.cancel()
 
 
+def descriptors_of(file: Path) -> Iterator[int]:
+    for entry in Path("/dev/fd").iterdir():
+        with suppress(OSError):  # The descriptor was closed after it was listed.
+            if entry.samefile(file):
+                yield int(entry.name)
+
+
 def test_a_child_process_does_not_keep_the_data_directory_locked(tmp_path: Path) -> None:
     with trioquorum.Server(tmp_path, ANYWHERE):
-        # It inherits every descriptor, as a forked process does.
-        descriptors = [int(each.name) for each in Path("/dev/fd").iterdir() if each.is_file()]
+        # The child inherits the locks' descriptors, as a forked process does. Other files may be closed at any moment.
+        descriptors = [fd for lock in tmp_path.rglob(LOCK_FILE) for fd in descriptors_of(lock)]
+        assert descriptors
         child = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=descriptors)
     with child, trioquorum.Server(tmp_path, ANYWHERE) as again:
         assert again.hosts

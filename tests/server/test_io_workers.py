@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.kit.children import child_commands
 from tests.kit.launcher import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import (
     PING,
@@ -41,8 +42,7 @@ LARGE = 1_000_000
 
 def io_workers(peer: int) -> list[int]:
     """Return the pids of a peer's running I/O workers."""
-    children = [pid for file in Path(f"/proc/{peer}/task").glob("*/children") for pid in file.read_text().split()]
-    return [int(pid) for pid in children if b"io_workers.process" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    return [pid for pid, words in child_commands(peer).items() if "io_workers.process" in " ".join(words)]
 
 
 @asynccontextmanager
