@@ -246,7 +246,8 @@ class Program:
         for thread in set(threading.enumerate()) - earlier:
             deadline = time.monotonic() + SOON_S
             while thread.is_alive() and (not thread.name.startswith("Trio ") or find_jobs([thread])):
-                assert time.monotonic() < deadline, f"{thread} has outlived its program"
+                if time.monotonic() > deadline:  # Not an assertion, which would count as finding a planted bug.
+                    raise TimeoutError(f"{thread} has outlived its program")
                 thread.join(0.001)
 
     async def main(self, api):
