@@ -16,6 +16,9 @@ pytest_plugins = [
     "tests.kit.plugins.durations",
 ]
 
+# These helpers make the checks of many tests, so their failed assertions should show the values.
+pytest.register_assert_rewrite("tests.protocol.recovery.simulated_operator")
+
 LONG = ("tests/browser/", "tests/compatibility/interop/", "tests/project/bench/")
 """Directories whose tests need third-party programs, or run benchmarks."""
 

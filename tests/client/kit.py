@@ -12,6 +12,8 @@ import anyio.lowlevel
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from trio.testing import MockClock
 
+from trioquorum.client import Client
+from trioquorum.client.client import CONFIG_NODE
 from trioquorum.errors import ConnectFailed
 from trioquorum.wire.client import encode_connect_response, event_frame, frame, reply
 from trioquorum.wire.jute import Record
@@ -205,3 +207,8 @@ def play(
             await server.aclose()
 
     run(backend, main)
+
+
+def count_watchers(client: Client) -> int:
+    """Count the session's watchers, except the one on the config znode."""
+    return sum(len(found) for path, found in client._session.core._watches.pop_all() if path != CONFIG_NODE)

@@ -7,8 +7,8 @@ import anyio
 import pytest
 import trio
 
+from tests.client.ensembles import inject_faults, simulated_with_clients
 from tests.client.servers import backend, place, use
-from tests.client.test_recipes import simulated, strike
 from trioquorum.client import Client
 from trioquorum.client.recipes import ChildrenCache, TreeCache
 from trioquorum.errors import Code, RequestFailed
@@ -55,7 +55,7 @@ def test_tree_cache_converges_across_leader_crashes(seed):
         await clients[0].ensure("/t")
         async with TreeCache(clients[0], "/t", on_change=told.__setitem__).kept() as tree, trio.open_nursery() as tasks:
             tasks.start_soon(scribble, clients[1], Random(seed), until_s)
-            await strike(ensemble, Random(seed), until_s)
+            await inject_faults(ensemble, Random(seed), until_s)
             await trio.sleep(2)
             await become_equal(clients[2], tree)
             assert tree.fresh
@@ -64,7 +64,7 @@ def test_tree_cache_converges_across_leader_crashes(seed):
                 assert (await clients[2].get(path))[1] == node.stat
                 assert sorted(await clients[2].get_children(path)) == tree.children(path)
 
-    simulated(seed, scene)
+    simulated_with_clients(seed, scene)
 
 
 @pytest.mark.realtime

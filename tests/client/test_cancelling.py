@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from tests.client.cancelling import END_S, SESSION_MS, WAYS, Steps, Way, cancel_everywhere, cancel_twice, held, run
-from tests.client.test_waiting import watchers
+from tests.client.kit import count_watchers
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.recipes import (
     Counter,
@@ -191,7 +191,7 @@ def test_recipe_cancellation_at_any_point_releases_resources(way, name, zookeepe
     async def main() -> None:
         async with connect_tcp(zookeeper.hosts, session_timeout_ms=SESSION_MS) as client:
             await Turns(way, client, name).all()
-            assert watchers(client) == 0
+            assert count_watchers(client) == 0
 
     run(way, main)
 

@@ -10,18 +10,11 @@ import pytest
 import trio
 
 from tests.client.cells import BACKENDS, run_on
-from tests.client.test_lease import simulated
+from tests.client.ensembles import simulated
+from tests.client.recipe_kinds import LOCKS
 from trioquorum.client import Acl, NoAuthError, Perm, RequestFailed, SessionExpiredError, TimedOut, blocking, recipes
 
 realtime = pytest.mark.realtime
-
-
-LOCKS = {
-    "lock": lambda r, client, path, **options: r.Lock(client, path, **options),
-    "multilock": lambda r, client, path, **options: r.MultiLock(client, [f"{path}/a", f"{path}/b"], **options),
-    "writer": lambda r, client, path, **options: r.ReadWriteLock(client, path, **options).write_lock,
-    "semaphore": lambda r, client, path, **options: r.Semaphore(client, path, 1, **options),
-}
 
 
 @realtime

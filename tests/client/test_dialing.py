@@ -13,7 +13,7 @@ import pytest
 
 from tests.client.kit import BACKENDS, memory_pair, run
 from tests.kit.certificates import Authority
-from tests.server.test_tls import serving as serving_tls, settings
+from tests.server.tls_server import serving as serving_tls, settings
 from trioquorum.client import ConnectFailed, connect, connect_tcp, resolver
 from trioquorum.client.probes import closing
 from trioquorum.client.servers import Server

@@ -16,8 +16,8 @@ import pytest
 import trio
 from anyio.abc import SocketAttribute
 
+from tests.client.interrupts import Interrupt, trace_lines
 from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
-from tests.client.test_process_faults import Interrupt, trace_lines
 from trioquorum.client import blocking, connect, connector
 from trioquorum.client.core import Core, Request, nothing
 from trioquorum.client.link import RECEIVE_BYTES_MAX

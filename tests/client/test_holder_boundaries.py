@@ -12,8 +12,8 @@ from contextlib import ExitStack, suppress
 import anyio
 import pytest
 
-from tests.client.test_conventional_api import LOCKS
-from tests.client.test_shared_locks import POOLS
+from tests.client.recipe_kinds import LOCKS
+from tests.client.worker_threads import POOLS
 from trioquorum.client import SessionExpiredError, blocking, connect_tcp, recipes
 
 pytestmark = pytest.mark.realtime

@@ -5,15 +5,11 @@ from random import Random
 import pytest
 import trio
 
+from tests.client.ensembles import simulated
 from trioquorum.client import Acl, Code, Perm, RequestFailed, State, recipes
 from trioquorum.client.lease import Hold, Lease
 from trioquorum.client.recipes import queue_index
-from trioquorum.config import Settings
-from trioquorum.simulator.java_peers import emulate_java
-from trioquorum.testing import open_ensemble
-from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
-from trioquorum_transports.memory import MemoryNetwork
 
 
 @pytest.mark.parametrize("ticks", [2, 3, 5, 20])
@@ -49,19 +45,6 @@ def test_a_lost_hold_stays_lost_when_the_lease_is_renewed():
     lease.on_commit(now)
     assert lease.expires_at > now
     assert hold.loss_reason()
-
-
-def simulated(scene, java=(), **settings):
-    async def main():
-        async with open_ensemble(MemoryNetwork(), settings=Settings(**settings), start=False) as ensemble:
-            if java:
-                emulate_java(ensemble, java, 0)
-            await ensemble.start()
-            leader = await ensemble.wait_serving()
-            with trio.fail_after(600):
-                await scene(ensemble, leader, *(peer for peer in ensemble.peers if peer != leader))
-
-    run(0, main)
 
 
 @pytest.mark.parametrize("phase_s", [0.0, 0.7, 1.9])

@@ -8,41 +8,18 @@ import pytest
 import trio
 from kazoo.client import KazooClient
 
-from tests.client.test_lease import simulated
+from tests.client.ensembles import simulated
+from tests.client.recipe_kinds import LIMITS, OURS, admitted_beside, block
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import TimedOut, blocking, recipes
 
 realtime = pytest.mark.realtime
 
-LIMITS = {"lock": 1, "leader": 1, "writer": 1, "reader": 1, "one lease": 1, "two leases": 2, "three leases": 3}
-OURS = list(product(LIMITS, ("kazoo", "curator")))
-
-
-def block(module, client, path, kind, names, timeout=0):
-    """Return a block that holds one of our recipes; ``module`` selects the async or the blocking client."""
-    if "lease" in kind:
-        return module.Semaphore(client, path, LIMITS[kind], names=names, timeout=timeout)
-    if kind == "leader":
-        return module.Election(client, path, names=names).leading(timeout=timeout)
-    if kind == "lock":
-        return module.Lock(client, path, names=names, timeout=timeout)
-    lock = module.ReadWriteLock(client, path, names=names, timeout=timeout)
-    return lock.read_lock if kind == "reader" else lock.write_lock
-
 
 def may_overlap(first, second):
     """Return whether two holders, each given as kind and naming convention, both allow for the other."""
     return first[0] == second[0] == "reader" or (first[1] == second[1] and min(LIMITS[first[0]], LIMITS[second[0]]) > 1)
-
-
-def admitted_beside(client, path):
-    """Return those of our recipes that can be acquired at ``path`` now."""
-    admitted = []
-    for each in OURS:
-        with suppress(TimedOut, ValueError), block(blocking, client, path, *each):
-            admitted.append(each)
-    return admitted
 
 
 @pytest.fixture(scope="module")

@@ -16,8 +16,8 @@ import pytest
 import trio
 
 from tests.client.cells import BACKENDS, run_on, run_without_suspending
-from tests.client.test_lease import simulated
-from tests.client.test_runtime import SOON_S, abandoned_job, until
+from tests.client.ensembles import simulated
+from tests.client.worker_threads import SOON_S, abandoned_job, until
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import SessionExpiredError, TimedOut, blocking, connect_tcp, lifecycle, recipes, record

@@ -16,15 +16,14 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import count, product
-from pathlib import Path
 
 import anyio
 import pytest
 import trio
 
-import trioquorum
 from tests.client import servers
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
+from tests.client.interrupts import Interrupt, trace_lines
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import Code, SessionExpiredError, blocking, clock, recipes
@@ -34,7 +33,6 @@ from trioquorum.wire.records import Op, PathRequest
 pytestmark = pytest.mark.realtime
 
 SOON_S = 30
-PACKAGE = str(Path(trioquorum.__file__).parent)
 
 
 @pytest.fixture(scope="module", params=["one", servers.KINDS[-1]])
@@ -206,40 +204,6 @@ def test_unrelated_and_idle_threads_do_not_delay_a_release(to_thread, hosts, ope
 
 
 # Interrupts
-
-
-class Interrupt(BaseException):
-    """Stands for KeyboardInterrupt, which pytest would treat as the end of the run."""
-
-
-def trace_lines(call, interrupt_at=None):
-    """Return the product's lines that ``call`` runs in this thread; raise instead of the line with this index."""
-    lines = []
-
-    def trace(frame, event, _):
-        if not frame.f_code.co_filename.startswith(PACKAGE):
-            return None
-        if event == "line":
-            lines.append((frame.f_code.co_filename, frame.f_lineno))
-            if len(lines) - 1 == interrupt_at:
-                raise Interrupt
-        return trace
-
-    def isolated():
-        # If a trace function raises at the end of an except clause, Python 3.15 treats that clause's exception as being
-        # handled for ever. A generator has its own record of it, so it cannot become the context of later exceptions.
-        yield call()
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        next(isolated())
-    except Interrupt as error:
-        lines.append(error)  # Its traceback stays alive, as in a program that logs it later.
-    finally:
-        sys.settrace(before)
-    assert sys.exception() is None
-    return lines
 
 
 def with_block(make):

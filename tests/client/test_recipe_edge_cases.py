@@ -7,7 +7,7 @@ import anyio
 import pytest
 import trio
 
-from tests.client.test_lease import simulated
+from tests.client.ensembles import simulated
 from tests.kit.launcher import wait_until
 from trioquorum.client import RequestFailed, TimedOut, blocking, connect_tcp, recipes
 

@@ -1,6 +1,5 @@
 """The recipes' guarantees hold while leaders crash, on a simulated ensemble and on real servers."""
 
-from contextlib import AsyncExitStack
 from random import Random
 
 import anyio
@@ -8,6 +7,7 @@ import pytest
 import trio
 from kazoo.client import KazooClient
 
+from tests.client.ensembles import inject_faults, simulated_with_clients
 from tests.client.servers import backend, place, use
 from tests.kit.samples import sample
 from trioquorum.client import Client, connect_tcp
@@ -22,45 +22,11 @@ from trioquorum.client.recipes import (
     ReadWriteLock,
     Semaphore,
 )
-from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.testing import ZooKeeper, open_ensemble
-from trioquorum.testing.seeded import run
-from trioquorum_transports.memory import MemoryNetwork
+from trioquorum.testing import ZooKeeper
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Recipes on a simulated ensemble whose leaders die and whose links break: what they promise holds all the same.
-
-FAST = Settings(tick_time_ms=200)
-
-
-def simulated(seed, scene, clients=3):
-    """Run ``scene`` with a simulated ensemble of three and ``clients`` clients."""
-
-    async def main():
-        async with open_ensemble(MemoryNetwork(), peers=3, settings=FAST) as ensemble:
-            await ensemble.wait_serving()
-            async with AsyncExitStack() as stack:
-                opened = [await stack.enter_async_context(ensemble.client()) for _ in range(clients)]
-                await scene(ensemble, opened)
-
-    run(seed, main)
-
-
-async def strike(ensemble, random, until_s):
-    """Repeatedly crash or partition a random peer and restore it, until ``until_s``."""
-    while trio.current_time() < until_s:
-        await trio.sleep(random.uniform(0.5, 2))
-        victim = random.choice([1, 2, 3])
-        if random.random() < 0.5:
-            await ensemble.crash(victim)
-            await trio.sleep(random.uniform(0, 2))
-            await ensemble.start(victim)
-        else:
-            ensemble.partition([victim], [peer for peer in (1, 2, 3) if peer != victim])
-            await trio.sleep(random.uniform(0, 3))
-            ensemble.heal()
-    await ensemble.wait_serving()
 
 
 @pytest.mark.long
@@ -87,11 +53,11 @@ def test_lock_is_exclusive_and_fencing_tokens_increase(seed):
                     return
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(strike, ensemble, Random(seed), until_s)
+            nursery.start_soon(inject_faults, ensemble, Random(seed), until_s)
             for number, client in enumerate(clients):
                 nursery.start_soon(contend, number, client)
 
-    simulated(seed, scene)
+    simulated_with_clients(seed, scene)
     assert len(tokens) > 10
     assert set(most) == {1}
     assert ends <= {Code.SESSIONEXPIRED}
@@ -111,7 +77,7 @@ def test_cancelled_waiter_is_removed_from_contenders():
                 assert len(await third.contenders()) == 1
         assert await third.contenders() == []
 
-    simulated(1, scene)
+    simulated_with_clients(1, scene)
 
 
 def test_lock_block_is_interrupted_when_session_may_have_expired():
@@ -128,7 +94,7 @@ def test_lock_block_is_interrupted_when_session_may_have_expired():
         assert trio.current_time() - began <= 3 * clients[0].session_timeout_ms / 1000
         await ensemble.start(1, 2, 3)
 
-    simulated(1, scene, clients=1)
+    simulated_with_clients(1, scene, clients=1)
 
 
 def test_read_lock_is_shared_and_blocks_writer():
@@ -146,7 +112,7 @@ def test_read_lock_is_shared_and_blocks_writer():
             order.append("read")
         assert order == ["read", "written"]
 
-    simulated(2, scene)
+    simulated_with_clients(2, scene)
 
 
 def test_semaphore_limits_holders():
@@ -167,7 +133,7 @@ def test_semaphore_limits_holders():
                 nursery.start_soon(hold, client)
         assert most == 2
 
-    simulated(3, scene, clients=5)
+    simulated_with_clients(3, scene, clients=5)
 
 
 def test_election_recipe_survives_server_crash():
@@ -187,7 +153,7 @@ def test_election_recipe_survives_server_crash():
         assert led == [0]
         assert await Election(clients[1], "/e").candidates() == []
 
-    simulated(4, scene)
+    simulated_with_clients(4, scene)
 
 
 def test_queue_delivers_each_entry_once():
@@ -215,7 +181,7 @@ def test_queue_delivers_each_entry_once():
         assert sorted(map(int, taken)) == list(range(20))
         assert await Queue(clients[0], "/q").size() == 0
 
-    simulated(5, scene)
+    simulated_with_clients(5, scene)
 
 
 def test_queue_is_fifo():
@@ -229,7 +195,7 @@ def test_queue_is_fifo():
                 taken.append(int(data))
         assert taken == list(range(12))
 
-    simulated(6, scene)
+    simulated_with_clients(6, scene)
 
 
 @pytest.mark.parametrize("names", ["kazoo", "curator"])
@@ -241,7 +207,7 @@ def test_kazoo_and_curator_lock_names_exclude_each_other(names):
                     async with Lock(clients[1], "/l", names=other).held():
                         raise AssertionError("held twice")
 
-    simulated(6, scene)
+    simulated_with_clients(6, scene)
 
 
 async def fail_with(queue):
@@ -259,7 +225,7 @@ def test_queue_entry_is_requeued_when_consumer_fails():
             assert data == b"work"
         assert await queue.size() == 0
 
-    simulated(6, scene)
+    simulated_with_clients(6, scene)
 
 
 class Interrupted:
@@ -300,7 +266,7 @@ def test_queue_entry_survives_cancelled_take():
             async with Queue(clients[1], "/q").taken() as data:
                 assert data == b"work"
 
-    simulated(6, scene)
+    simulated_with_clients(6, scene)
 
 
 def test_retried_requeue_does_not_release_next_consumers_claim():
@@ -329,7 +295,7 @@ def test_retried_requeue_does_not_release_next_consumers_claim():
                 await take(clients[2])
             assert others == [b"work"]
 
-    simulated(6, scene)
+    simulated_with_clients(6, scene)
 
 
 def test_counter_counts_concurrent_increments():
@@ -343,7 +309,7 @@ def test_counter_counts_concurrent_increments():
                 nursery.start_soon(count, client)
         assert await Counter(clients[0], "/c").value() == 30
 
-    simulated(7, scene)
+    simulated_with_clients(7, scene)
 
 
 def test_barriers_and_members():
@@ -374,7 +340,7 @@ def test_barriers_and_members():
             assert sorted(await Members(clients[2], "/m").present()) == [b"a", b"b"]
         assert await Members(clients[2], "/m").present() == []
 
-    simulated(8, scene)
+    simulated_with_clients(8, scene)
 
 
 @pytest.mark.realtime

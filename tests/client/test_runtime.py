@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from contextvars import ContextVar, copy_context
 from multiprocessing import get_context
 
@@ -20,6 +19,7 @@ import trio
 from trio.testing import MockClock
 
 from tests.client import kit
+from tests.client.worker_threads import SOON_S, abandoned_job, until
 from trioquorum import runtime
 from trioquorum.client import blocking, connect_tcp, recipes
 from trioquorum.runtime import executors, loops, parties, workers
@@ -27,31 +27,8 @@ from trioquorum.runtime.parties import Party
 
 pytestmark = pytest.mark.realtime
 
-SOON_S = 20
 MARK = ContextVar("MARK")
 on_both_loops = pytest.mark.parametrize("backend", kit.BACKENDS)
-
-
-async def until(condition):
-    with anyio.fail_after(SOON_S):
-        while not condition():
-            await anyio.sleep(0.002)
-
-
-@asynccontextmanager
-async def abandoned_job(to_thread=None):
-    """Run a job in a worker thread during the block, and yield a function that ends it."""
-    started, finish = threading.Event(), threading.Event()
-
-    def work():
-        started.set()
-        finish.wait(SOON_S)
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(to_thread or (lambda work: anyio.to_thread.run_sync(work, abandon_on_cancel=True)), work)
-        await until(started.is_set)
-        tasks.cancel_scope.cancel()
-    yield finish.set
 
 
 def test_a_party_is_its_context_and_not_a_copy():

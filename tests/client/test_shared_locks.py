@@ -9,8 +9,9 @@ import anyio
 import pytest
 import trio
 
-from tests.client.test_conventional_api import LOCKS
-from tests.client.test_lease import simulated
+from tests.client.ensembles import simulated
+from tests.client.recipe_kinds import LOCKS
+from tests.client.worker_threads import POOLS
 from trioquorum.client import RequestFailed, TimedOut, blocking, connect_tcp, recipes
 
 realtime = pytest.mark.realtime
@@ -52,13 +53,6 @@ def test_a_stray_release_leaves_another_threads_lock_alone(kind, holder, client,
             # The pool's thread has used the lock before, but this job has not.
             assert pool.submit(lock.release).result() == (holder == "acquire")
     assert client.get_ephemerals() == []
-
-
-POOLS = {
-    "asyncio": asyncio.to_thread,
-    "anyio": anyio.to_thread.run_sync,
-    "executor": lambda *call: asyncio.get_running_loop().run_in_executor(None, *call),
-}
 
 
 @realtime

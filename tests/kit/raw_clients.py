@@ -21,7 +21,7 @@ from trioquorum.server.connection import Connection
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.client import frame
-from trioquorum.wire.records import ConnectRequest
+from trioquorum.wire.records import ConnectRequest, Op
 from trioquorum_transports.memory import MemoryNetwork
 
 E = TypeVar("E", bound=Event)
@@ -425,3 +425,7 @@ def allow_files(count: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < count:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(count, hard), hard))
+
+
+def ephemeral(xid: int, path: str) -> bytes:
+    return request(xid, Op.CREATE, text(path) + buffer(b"") + OPEN_ACL + (1).to_bytes(4, "big"))

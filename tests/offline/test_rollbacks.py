@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from tests.kit.command_line import run as run_command
 from tests.offline.test_history import IMAGES
 from tests.protocol.recovery.disks import (
     directory_with,
@@ -12,7 +13,6 @@ from tests.protocol.recovery.disks import (
     restored,
     unchecked_ensemble,
 )
-from tests.tools.backup.test_commands import run as run_command
 from trioquorum.offline.logs import truncate
 from trioquorum.offline.moments import format_time
 from trioquorum.storage.memory_disk import MemoryDisk

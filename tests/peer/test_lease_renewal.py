@@ -7,10 +7,9 @@ import pytest
 import trio
 
 from tests.kit.frame_client import session, sync
-from tests.kit.raw_clients import create, get_data, request
-from tests.peer.test_linearizable_sync import deposable
-from tests.protocol.ensembles.test_full_disk import RESERVE, ensemble_of_disks
-from tests.protocol.ensembles.test_observer_master import ephemeral
+from tests.kit.raw_clients import create, ephemeral, get_data, request
+from tests.peer.leadership import deposable
+from tests.protocol.ensembles.free_space import RESERVE, ensemble_of_disks
 from trioquorum.client import Code, RequestFailed, recipes
 from trioquorum.config import Settings
 from trioquorum.events import SessionExpired

@@ -1,19 +1,17 @@
 """A leader answers ``sync``, and calls a session expired, only after a quorum has confirmed that it still leads."""
 
-from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from tests.kit.frame_client import Raw
 from tests.kit.raw_clients import connect_frame
 from tests.kit.samples import sample
+from tests.peer.leadership import deposable
 from trioquorum.config import Settings
 from trioquorum.errors import RequestFailed
 from trioquorum.peer.learner_master import LearnerHandler
-from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.peer import PerfectOracle
 from trioquorum.wire.client import session_password
@@ -21,32 +19,6 @@ from trioquorum.wire.records import ConnectResponse
 from trioquorum_transports.memory import MemoryNetwork
 
 node = "peer{}".format
-
-
-@asynccontextmanager
-async def deposable(voters, *, java=False):
-    """Yield an ensemble, its leader's side of a partition by role, and a function that deposes the leader.
-
-    That side has a long syncLimit, so it notices the partition long after the majority has elected another leader.
-    """
-    network, settings = MemoryNetwork(), Settings(sync_limit_ticks=20)
-    async with open_ensemble(network, peers=voters, observers=1, settings=settings, start=False) as ensemble:
-        majority = range(1, voters // 2 + 2)
-        minority = {"leader": voters, "observer": voters + 1} | ({"follower": 4} if voters == 5 else {})
-        for peer in majority:
-            ensemble.peers[peer].config = replace(ensemble.peers[peer].config, sync_limit_ticks=2)
-        if java:
-            emulate_java(ensemble, range(1, voters), 0)
-        await ensemble.start(*reversed(ensemble.peers))
-        assert await ensemble.wait_serving() == voters
-
-        async def depose():
-            ensemble.partition(list(majority), list(minority.values()))
-            terms = lambda: [ensemble.peers[peer].established for peer in majority]  # noqa: E731
-            await ensemble.wait_until(lambda: all(term and term.leader != voters for term in terms()))
-            assert all(ensemble.peers[peer].established for peer in minority.values())
-
-        yield ensemble, minority, depose
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.peer.test_handover import leaderships
+from tests.peer.leadership import leaderships
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import NotRestored
 from trioquorum.testing import open_ensemble

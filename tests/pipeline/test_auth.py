@@ -27,7 +27,7 @@ from tests.kit.certificates import SERVER_NAME, Authority, subject
 from tests.kit.launcher import four_letter, free_ports, wait_until
 from tests.kit.raw_clients import AsyncRaw, Server, exists
 from tests.pipeline.auth_requests import CONFIG, DEMANDING, JAAS, answers
-from tests.server.test_tls import serving as serving_tls, settings
+from tests.server.tls_server import serving as serving_tls, settings
 from trioquorum.client import State, connect, connect_tcp
 from trioquorum.client.core import Core, StateChanged
 from trioquorum.config.security import AuthSettings

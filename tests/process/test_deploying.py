@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.samples import sample
-from tests.tools.backup.test_commands import lay_out
+from tests.tools.backup.directories import lay_out
 from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime

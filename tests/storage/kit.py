@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 import pytest
+import trio
 
 from trioquorum.events import Event, Events
 from trioquorum.limits import Limits
@@ -16,11 +17,12 @@ from trioquorum.storage.database import Database
 from trioquorum.storage.disk import LOCK_FILE
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.storage.snapshot_format import body_chunks, snapshot_chunks
+from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import STAT
 from trioquorum.wire.records import Op
-from trioquorum.wire.txn import CreateTxn, SetDataTxn, Txn, TxnHeader
+from trioquorum.wire.txn import CreateTxn, SetDataTxn, Txn, TxnHeader, decode_txn
 
 E = TypeVar("E", bound=Event)
 IMAGES = Path(__file__).parent / "images"
@@ -33,6 +35,11 @@ STAT_FIELDS = ("czxid", "mzxid", "ctime", "mtime", "version", "cversion", "avers
     "numChildren",
     "pzxid",
 )
+
+E1, E2, E3 = 1 << 32, 2 << 32, 3 << 32
+
+LOGS = {1: (1, 5), 6: (6, 6), 7: (7, 12), 13: (13, 14)}
+"""The first and last zxid of each log that ``directory_with_snapshots`` writes."""
 
 
 def image(name: str) -> dict[str, bytes]:
@@ -189,3 +196,59 @@ class OnDisk:
         """Return the current files by relative path, whether or not they are durable."""
         paths = [path for path in self._folder.rglob("*") if path.is_file() and path.name != LOCK_FILE]
         return {str(path.relative_to(self._folder)): path.read_bytes() for path in paths}
+
+
+def tree_of(*zxids: int, last: int | None = None) -> DataTree:
+    """The tree that these creates make."""
+    tree = DataTree()
+    for _, payload in creates(zxids):
+        apply_txn(tree, decode_txn(payload))
+    if last is not None:
+        tree.last_zxid = last
+    return tree
+
+
+def append(db: Database, *zxids: int) -> None:
+    for zxid, payload in creates(zxids):
+        db.append([(zxid, payload)])
+
+
+def commit(db: Database, *zxids: int) -> None:
+    for _, payload in creates(zxids):
+        db.apply(decode_txn(payload))
+
+
+class Stream:
+    """A snapshot stream from a leader, which may end early."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = iter(chunks)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        await trio.lowlevel.checkpoint()
+        try:
+            return next(self._chunks)
+        except StopIteration:
+            raise StopAsyncIteration from None
+
+
+def stream(tree: DataTree) -> Stream:
+    return Stream(body_chunks(tree, 100))
+
+
+def directory_with_snapshots(*snapshots: int) -> MemoryDisk:
+    """Logs of fourteen transactions, and snapshots at these zxids."""
+    disk = MemoryDisk()
+    tree = DataTree()
+    for zxid, payload in [(0, b""), *creates(range(1, 15))]:
+        if zxid:
+            apply_txn(tree, decode_txn(payload))
+        if zxid in snapshots:
+            disk.files[f"snapshot.{zxid:x}"] = bytearray(b"".join(snapshot_chunks(tree, zxid, 9999)))
+    for start, (first, last) in LOGS.items():
+        payloads = [payload for _, payload in creates(range(first, last + 1))]
+        disk.files[f"log.{start:x}"] = bytearray(HEADER + encode_records(payloads))
+    return disk

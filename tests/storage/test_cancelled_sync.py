@@ -5,8 +5,7 @@ from itertools import count
 import pytest
 import trio
 
-from tests.storage.kit import content, directory, load
-from tests.storage.test_database import E1, E2, E3, append, commit, stream, tree_of
+from tests.storage.kit import E1, E2, E3, append, commit, content, directory, load, stream, tree_of
 from trioquorum.storage import database
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.tree.data_tree import DataTree

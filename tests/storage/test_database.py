@@ -5,14 +5,29 @@ import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Self
 
 import pytest
 import trio
 from hypothesis import given, settings, strategies as st
 from trio.testing import MockClock
 
-from tests.storage.kit import Heard, OnDisk, content, create, creates, directory, load
+from tests.storage.kit import (
+    E1,
+    E2,
+    E3,
+    Heard,
+    OnDisk,
+    Stream,
+    append,
+    commit,
+    content,
+    create,
+    creates,
+    directory,
+    load,
+    stream,
+    tree_of,
+)
 from trioquorum.errors import CorruptLog, DiskFailed, PeerProtocolError, RoleEnded, StorageError
 from trioquorum.events import DatabaseLoaded, DataQuarantined, DigestMismatch, LogTruncated, LogUnusable, SnapshotTaken
 from trioquorum.invariants import InvariantViolation
@@ -33,28 +48,6 @@ from trioquorum.tree.digest_ahead import predict_digest
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import CreateTxn, MultiTxn, SubTxn, Txn, TxnDigest, TxnHeader, decode_txn
 
-E1, E2, E3 = 1 << 32, 2 << 32, 3 << 32
-
-
-def tree_of(*zxids: int, last: int | None = None) -> DataTree:
-    """The tree that these creates make."""
-    tree = DataTree()
-    for _, payload in creates(zxids):
-        apply_txn(tree, decode_txn(payload))
-    if last is not None:
-        tree.last_zxid = last
-    return tree
-
-
-def append(db: Database, *zxids: int) -> None:
-    for zxid, payload in creates(zxids):
-        db.append([(zxid, payload)])
-
-
-def commit(db: Database, *zxids: int) -> None:
-    for _, payload in creates(zxids):
-        db.apply(decode_txn(payload))
-
 
 async def write(disk: MemoryDisk, *zxids: int) -> Database:
     """Log and apply these creates, and return the reloaded database."""
@@ -66,27 +59,6 @@ async def write(disk: MemoryDisk, *zxids: int) -> Database:
         commit(db, *zxids)
         nursery.cancel_scope.cancel()
     return await load(disk)
-
-
-class Stream:
-    """A snapshot stream from a leader, which may end early."""
-
-    def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = iter(chunks)
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> bytes:
-        await trio.lowlevel.checkpoint()
-        try:
-            return next(self._chunks)
-        except StopIteration:
-            raise StopAsyncIteration from None
-
-
-def stream(tree: DataTree) -> Stream:
-    return Stream(body_chunks(tree, 100))
 
 
 async def test_empty_directory_loads_as_empty_database() -> None:

@@ -7,8 +7,7 @@ from contextlib import ExitStack, asynccontextmanager
 import pytest
 import trio
 
-from tests.storage.kit import Heard, directory
-from tests.storage.test_database import E1, E2, stream, tree_of
+from tests.storage.kit import E1, E2, Heard, directory, stream, tree_of
 from trioquorum.errors import DiskFailed, DiskFull
 from trioquorum.events import DamageRepaired, DataQuarantined, DataRetained, Events
 from trioquorum.limits import Limits

@@ -4,8 +4,7 @@ import gzip
 
 import pytest
 
-from tests.storage.kit import Heard, content, creates, load
-from tests.storage.test_snapshot_files import directory
+from tests.storage.kit import Heard, content, creates, directory_with_snapshots, load
 from trioquorum.events import SnapshotSkipped
 from trioquorum.storage.retention import compact, purge
 from trioquorum.storage.snapshot_format import snapshot_chunks
@@ -27,20 +26,20 @@ pytestmark = pytest.mark.parametrize("remove_old", PURGES.values(), ids=PURGES)
 @pytest.mark.parametrize(("suffix", "convert"), FORMATS.values(), ids=FORMATS)
 @pytest.mark.slow
 async def test_damaged_snapshot_does_not_replace_an_older_one(remove_old, suffix, convert):
-    files = directory(3, 8).files
+    files = directory_with_snapshots(3, 8).files
     good = convert(bytes(files.pop("snapshot.8")))
     damaged = [good[:at] + bytes([good[at] ^ 4]) + good[at + 1 :] for at in range(11, len(good), 61)]
     for data in (*damaged, good[: len(good) // 2], good[:40] + bytes(64) + good[104:], good):
-        disk, heard = directory(3), Heard()
+        disk, heard = directory_with_snapshots(3), Heard()
         disk.files[f"snapshot.8{suffix}"] = bytearray(data)
         await remove_old(disk, heard.events)
         assert ("snapshot.3" in disk.files) == bool(heard.of(SnapshotSkipped)) == (data != good)
-        assert content((await load(disk)).tree) == content((await load(directory(0))).tree)
+        assert content((await load(disk)).tree) == content((await load(directory_with_snapshots(0))).tree)
 
 
 @pytest.mark.parametrize(("suffix", "convert"), FORMATS.values(), ids=FORMATS)
 async def test_copy_under_a_later_name_does_not_replace_the_real_files(remove_old, suffix, convert):
-    disk = directory(3, 8)
+    disk = directory_with_snapshots(3, 8)
     disk.files[f"snapshot.20261227{suffix}"] = bytearray(convert(bytes(disk.files["snapshot.3"])))
     await remove_old(disk, Heard().events)
     assert {"snapshot.8", "log.7", "log.d"} <= set(disk.files)
@@ -48,7 +47,7 @@ async def test_copy_under_a_later_name_does_not_replace_the_real_files(remove_ol
 
 @pytest.mark.parametrize("original", ["log.1", "log.d"])
 async def test_misnamed_log_does_not_replace_the_real_one(remove_old, original):
-    disk = directory(3, 8)
+    disk = directory_with_snapshots(3, 8)
     disk.files["log.8"] = disk.files[original]
     await remove_old(disk, Heard().events)
     assert "log.7" in disk.files
@@ -62,7 +61,7 @@ async def test_fuzzy_snapshot_counts_only_with_its_log(remove_old, has_log):
     chunks = snapshot_chunks(tree, 12, 1)
     begun = next(chunks)
     apply_txn(tree, txns[12])
-    disk = directory(3)
+    disk = directory_with_snapshots(3)
     disk.files["snapshot.c"] = bytearray(begun + b"".join(chunks))
     if not has_log:
         del disk.files["log.d"]

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.storage.kit import Heard, content, create, creates, load
+from tests.storage.kit import LOGS, Heard, content, create, creates, directory_with_snapshots, load
 from trioquorum.config import ServerConfig, standalone
 from trioquorum.events import FilesPurged, SnapshotFailed, SnapshotTaken
 from trioquorum.limits import Limits
@@ -18,10 +18,7 @@ from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.log_writer import DiskSpaceMonitor
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.retention import HistoryRetention, purge
-from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
-from trioquorum.tree.apply import apply_txn
-from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -156,23 +153,6 @@ async def test_snapshot_is_deferred_without_free_space(
 # ----------------------------------------------------------------------------------------------------------------------
 # What may be removed, and what recovery still needs (disk-format §6).
 
-LOGS = {1: (1, 5), 6: (6, 6), 7: (7, 12), 13: (13, 14)}
-
-
-def directory(*snapshots: int) -> MemoryDisk:
-    """Logs of fourteen transactions, and snapshots at these zxids."""
-    disk = MemoryDisk()
-    tree = DataTree()
-    for zxid, payload in [(0, b""), *creates(range(1, 15))]:
-        if zxid:
-            apply_txn(tree, decode_txn(payload))
-        if zxid in snapshots:
-            disk.files[f"snapshot.{zxid:x}"] = bytearray(b"".join(snapshot_chunks(tree, zxid, 9999)))
-    for start, (first, last) in LOGS.items():
-        payloads = [payload for _, payload in creates(range(first, last + 1))]
-        disk.files[f"log.{start:x}"] = bytearray(HEADER + encode_records(payloads))
-    return disk
-
 
 @pytest.mark.parametrize(
     ("snapshots", "keep", "left"),
@@ -187,7 +167,7 @@ def directory(*snapshots: int) -> MemoryDisk:
     ],
 )
 async def test_purge(snapshots: tuple[int, ...], keep: int, left: str) -> None:
-    disk = directory(*snapshots)
+    disk = directory_with_snapshots(*snapshots)
     before = set(disk.files)
     heard = Heard()
     await purge(disk, disk, keep, heard.events)
@@ -196,12 +176,12 @@ async def test_purge(snapshots: tuple[int, ...], keep: int, left: str) -> None:
     assert gone == before - set(disk.files)
     if snapshots:
         db = await load(disk)
-        assert content(db.tree) == content((await load(directory(0))).tree)
+        assert content(db.tree) == content((await load(directory_with_snapshots(0))).tree)
 
 
 @pytest.mark.parametrize("damaged", [b"", b"ZKSN" + bytes(100), b"XXXX" + bytes(100) + b"\0\0\0\1/"])
 async def test_corrupt_snapshots_do_not_count_toward_retention(damaged: bytes) -> None:
-    disk = directory(3, 6)
+    disk = directory_with_snapshots(3, 6)
     disk.files["snapshot.8"] = bytearray(damaged)
     disk.files["snapshot.9"] = bytearray(damaged)
     await purge(disk, disk, 1, Heard().events)
@@ -211,7 +191,7 @@ async def test_corrupt_snapshots_do_not_count_toward_retention(damaged: bytes) -
 
 
 async def test_purge_with_separate_log_dir() -> None:
-    both = directory(0, 6, 8)
+    both = directory_with_snapshots(0, 6, 8)
     snapshots = MemoryDisk({name: bytes(data) for name, data in both.files.items() if name.startswith("snap")})
     logs = MemoryDisk({name: bytes(data) for name, data in both.files.items() if name.startswith("log")})
     db = await load(snapshots, logs, limits=Limits())
@@ -224,8 +204,8 @@ HOUR_MS = 3_600_000
 
 
 def aged(*snapshots: int) -> MemoryDisk:
-    """Like ``directory``, with transactions one hour apart, the first at hour 1."""
-    disk = directory(*snapshots)
+    """Like ``directory_with_snapshots``, with transactions one hour apart, the first at hour 1."""
+    disk = directory_with_snapshots(*snapshots)
     for start, (first, last) in LOGS.items():
         payloads = []
         for _, payload in creates(range(first, last + 1)):

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.zab.kit import zx
-from tests.zab.test_learner import packet, show_effect
+from tests.zab.learner_stage import packet, show_effect
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.quorum import PacketType
 from trioquorum.zab.history_transfer import HistoryTransfer, may_fetch

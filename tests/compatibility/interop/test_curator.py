@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.client.test_mixed_recipes import admitted_beside
+from tests.client.recipe_kinds import admitted_beside
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.recipes import Election, Lock, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut

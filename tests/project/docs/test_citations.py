@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.protocol.scripts.runner import scripts
-from tests.protocol.scripts.test_traps import ELSEWHERE
+from tests.protocol.scripts.unscripted_traps import ELSEWHERE
 
 ROOT = Path(__file__).parents[3]
 CHAPTERS = {page.stem: page for page in (ROOT / "ops/docs/protocol").glob("*.md") if page.stem != "README"}

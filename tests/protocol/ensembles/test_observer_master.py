@@ -8,7 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from tests.kit.frame_client import session, slow_disks, sync
-from tests.kit.raw_clients import OPEN_ACL, buffer, create, get_data, request, set_data, text
+from tests.kit.raw_clients import create, ephemeral, get_data, set_data
 from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import Settings
@@ -25,16 +25,11 @@ from trioquorum.events import (
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers.trees import contents
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
-from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork
 
 VOTERS = (1, 2, 3)
 SNAPSHOTS_ONLY = Settings(snapshot_size_factor=-1.0)
 LITTLE_KEPT = Limits(committed_log_txns_max=10, snapshot_chunk_bytes=1000, observer_master_bytes_max=5000)
-
-
-def ephemeral(xid: int, path: str) -> bytes:
-    return request(xid, Op.CREATE, text(path) + buffer(b"") + OPEN_ACL + (1).to_bytes(4, "big"))
 
 
 def fed_by(ensemble: MemoryEnsemble, observer: int) -> int:

@@ -8,23 +8,20 @@ import pytest
 
 from tests.kit.patches import check_patch
 from tests.kit.samples import sample
+from tests.protocol.explorer.kit import needs_copyable_machines
 from tests.protocol.explorer.processes import Processes
 from tests.protocol.explorer.safeguards import SAFEGUARDS
 from tests.protocol.explorer.scenarios import COPY_IN_DISCOVERY, NIGHTLY_SCENARIOS, SCENARIOS
 from tests.protocol.explorer.scripts import Stage, script_of
 from tests.protocol.explorer.search import search
 from tests.protocol.scripts.runner import run_script, scripts
-from tests.zab.kit import config
-from trioquorum.zab.leader import Leader
 
 STATE_COUNTS = tomllib.loads(Path(__file__).with_name("state_counts.toml").read_text())
 IN_CI = SCENARIOS.keys() - {"five-election-cuts", "five-lost-disk", "rollback-crash", "rollback-older-peer"}
 IN_CI -= {"first-reconfig-pending"}
 """Each omitted scenario is expensive, and a cheaper one in CI has the same kind of fault."""
 
-pytestmark = pytest.mark.skipif(
-    not hasattr(Leader(1, config(1), epoch=1), "__dict__"), reason="not applicable: compiled machines cannot be copied"
-)
+pytestmark = needs_copyable_machines
 
 
 @pytest.fixture(autouse=True)

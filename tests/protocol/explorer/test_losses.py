@@ -7,12 +7,14 @@ from msgspec import structs
 
 from tests.kit.patches import check_patch
 from tests.protocol.explorer import replica
+from tests.protocol.explorer.kit import needs_copyable_machines
 from tests.protocol.explorer.losses import FAULTS
 from tests.protocol.explorer.scenarios import SCENARIOS
 from tests.protocol.explorer.search import search
-from tests.protocol.explorer.test_explorer import pytestmark  # noqa: F401
 from trioquorum.storage.verdict import decide
 from trioquorum.zab.losses import LossKind
+
+pytestmark = needs_copyable_machines
 
 E1 = 1 << 32
 

@@ -3,27 +3,15 @@
 The cases are generated from the structure of each file. CI runs a seeded sample, and the nightly run all of them.
 """
 
-from functools import cache
-from itertools import accumulate
-
 import pytest
 import trio
 
 from tests.kit.samples import sample
-from tests.protocol.recovery.disks import WRITES, Disk, disk_states, files_of, recovered, unchecked_ensemble, without
-from tests.protocol.recovery.test_matrix import Operator, impatient  # noqa: F401  (a fixture)
-from tests.storage.kit import PLAIN, image
-from trioquorum.errors import StorageError, first_cause
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, parse_records
-from trioquorum.storage.memory_disk import MemoryDisk
+from tests.protocol.recovery.damage import record_offsets, refusal_of, serve_alone, standalone_files, zeroed
+from tests.protocol.recovery.disks import WRITES, Disk, disk_states, recovered, unchecked_ensemble, without
+from tests.protocol.recovery.simulated_operator import Operator
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
-
-
-def record_offsets(data):
-    """Return the offset of each record of a log, and the offset after the last one."""
-    records = parse_records(data, len(HEADER), whole=True).records
-    return list(accumulate((len(payload) + RECORD_OVERHEAD_BYTES for _, payload in records), initial=len(HEADER)))
 
 
 def positions(name, data):
@@ -39,10 +27,6 @@ def positions(name, data):
     if name.startswith(SNAPSHOT):
         return sorted({0, 7, 15, 19, 24, size // 2, *(size - back for back in (72, 60, 50, 38, 25, 14, 6, 1))})
     return range(0, size, 1 + size // 24)
-
-
-def zeroed(data, at, size):
-    return data[:at] + bytes(len(data[at : at + size])) + data[at + size :]
 
 
 DAMAGE = {
@@ -78,15 +62,6 @@ PARTS = 42
 """The variants are known only at run time, so a test case runs every ``PARTS``-th of them."""
 
 
-def refusal_of(function, *arguments):
-    """Run a scenario, and return its result and the message with which a server refused to start."""
-    try:
-        return run(0, function, *arguments), ""
-    except* StorageError as group:
-        message = str(first_cause(group))
-    return None, message
-
-
 def follow_advice(message, files, changes):
     """Return the files after the first remedy in ``message``, none of which may cost data."""
     now = changed(files, changes)
@@ -103,32 +78,6 @@ def follow_advice(message, files, changes):
 # A standalone server
 
 
-async def _write_standalone():
-    async with unchecked_ensemble(1, alone=True) as ensemble:
-        await ensemble.start()
-        async with ensemble.client() as client:
-            for number in range(24):
-                await client.create(f"/n{number}", b"v" * 40)
-                if number in (7, 15):
-                    await ensemble.peers[1].database.take_snapshot()
-        await ensemble.stop()
-        return files_of(ensemble.peers[1])
-
-
-@cache
-def standalone_files(source):
-    return image(PLAIN) if source == "ZooKeeper" else run(1, _write_standalone)
-
-
-async def _serve_alone(files, log_apart):
-    async with unchecked_ensemble(1, alone=True) as ensemble:
-        peer = ensemble.peers[1]
-        peer.disk, peer.log_apart = MemoryDisk(files), log_apart
-        await ensemble.start()
-        await ensemble.wait_serving()
-        return {path: node.data for path, node in peer.database.tree.nodes.items() if "/zookeeper" not in path}
-
-
 def is_lost_tail(files, changes):
     """Return True if the last record of the newest log is hit, which without side files looks like a crash."""
     _, name = sorted_by_zxid(files, LOG)[-1]
@@ -143,12 +92,12 @@ def is_lost_tail(files, changes):
 @pytest.mark.timeout(600)
 def test_standalone_server_has_all_data_or_refuses(source, log_apart, part):
     files = standalone_files(source)
-    expected, cases = run(0, _serve_alone, files, log_apart), variants(files)
+    expected, cases = run(0, serve_alone, files, log_apart), variants(files)
     wrong = []
     for case in sorted(cases)[(part + log_apart) % PARTS :: PARTS]:
-        served, message = refusal_of(_serve_alone, changed(files, cases[case]), log_apart)
+        served, message = refusal_of(serve_alone, changed(files, cases[case]), log_apart)
         if message:
-            served = run(0, _serve_alone, follow_advice(message, files, cases[case]), log_apart)
+            served = run(0, serve_alone, follow_advice(message, files, cases[case]), log_apart)
         if served != expected and (message or source != "ZooKeeper" or not is_lost_tail(files, cases[case])):
             wrong.append(case)
     assert not wrong
@@ -157,14 +106,14 @@ def test_standalone_server_has_all_data_or_refuses(source, log_apart, part):
 def test_standalone_server_continues_without_a_lost_log_only_after_recover():
     files = standalone_files("trioquorum")
     files = without(files, sorted_by_zxid(files, LOG)[-1][1])
-    assert "`trioquorum recover " in refusal_of(_serve_alone, files, False)[1]
-    assert "/n15" in run(0, _serve_alone, trio.run(recovered, files), False)
+    assert "`trioquorum recover " in refusal_of(serve_alone, files, False)[1]
+    assert "/n15" in run(0, serve_alone, trio.run(recovered, files), False)
 
 
 def test_data_of_a_member_is_served_standalone_only_after_recover():
     files = disk_states()["current"].files
-    assert "belongs to an ensemble of the servers [1, 2, 3]" in refusal_of(_serve_alone, files, False)[1]
-    assert set(WRITES) <= run(0, _serve_alone, trio.run(recovered, files), False).keys()
+    assert "belongs to an ensemble of the servers [1, 2, 3]" in refusal_of(serve_alone, files, False)[1]
+    assert set(WRITES) <= run(0, serve_alone, trio.run(recovered, files), False).keys()
 
 
 # A member, which starts together with an outdated server; the intact one comes last
@@ -185,7 +134,7 @@ async def _join(files, log_apart):
 @pytest.mark.long
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
 @pytest.mark.parametrize(("part", "thorough"), [(0, False), *sample([(part, True) for part in range(PARTS)], long=0)])
-def test_member_heals_without_an_operator(log_apart, part, impatient):  # noqa: F811
+def test_member_heals_without_an_operator(log_apart, part, impatient):
     files = disk_states(3)["current"].files
     cases = variants(files)
     for case in sorted(cases)[(part + log_apart) % PARTS :: PARTS]:

@@ -13,10 +13,9 @@ from tests.protocol.recovery.disks import (
     without,
     without_newest,
 )
-from tests.protocol.recovery.test_repair import E1, origin, play
-from tests.protocol.recovery.test_repeated_restores import NOW_MS
+from tests.protocol.recovery.kit import NOW_MS, origin, play
 from tests.simulator.kit import events_of
-from tests.storage.kit import directory, load
+from tests.storage.kit import E1, directory, load
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DamageRepaired, HistoryKept
 from trioquorum.offline.logs import truncate

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from tests.kit.samples import sample
+from tests.protocol.recovery.countdown import Countdown, CountingDisk
 from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, files_of, unchecked_ensemble, without
-from tests.protocol.recovery.test_interruptions import Countdown, CountingDisk
 from tests.simulator.kit import events_of
 from tests.storage.kit import create, load
 from trioquorum.config import Settings

@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 import trio
 
+from tests.protocol.recovery.countdown import Countdown, CountingDisk
 from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, unchecked_ensemble, without
 from trioquorum.config import Settings
 from trioquorum.errors import TrioquorumError
@@ -22,28 +23,6 @@ from trioquorum.tools.backup.create import back_up_directory
 from trioquorum.tools.backup.directory import load_directory
 
 VICTIM, BEHIND, CURRENT = 1, 2, 3
-
-
-class Countdown:
-    """Calls ``action`` at the given step."""
-
-    def __init__(self, steps, action):
-        self.left = steps
-        self._action = action
-
-    def step(self):
-        self.left -= 1
-        if self.left == 0:
-            self._action()
-
-
-class CountingDisk(MemoryDisk):
-    countdown = None
-
-    async def flush(self, name, size):
-        if self.countdown is not None:
-            self.countdown.step()
-        await super().flush(name, size)
 
 
 def holds_everything(peer):

@@ -6,13 +6,13 @@ from itertools import permutations, product
 import pytest
 import trio
 
+from tests.kit.command_line import run as run_command
 from tests.kit.samples import sample
+from tests.protocol.recovery.damage import refusal_of, serve_alone
 from tests.protocol.recovery.disks import directory_with, files_in, files_of, unchecked_ensemble, without
-from tests.protocol.recovery.test_damage import _serve_alone, refusal_of
-from tests.protocol.recovery.test_repair import play
+from tests.protocol.recovery.kit import play
 from tests.simulator.kit import events_of
 from tests.storage.kit import load
-from tests.tools.backup.test_commands import run as run_command
 from trioquorum.config import Settings
 from trioquorum.errors import StorageError
 from trioquorum.events import DataUntrusted, HistoryKept, RepairBlocked
@@ -276,7 +276,7 @@ def test_recover_does_not_prefer_a_snapshot_of_unknown_source():
 def test_standalone_server_is_never_sent_to_a_leader(removed, overwritten):
     files = without(own_files(alone=True), *removed)
     files |= {name: b"x" * 40 + data[40:] for name, data in files.items() if name.startswith(overwritten)}
-    messages = [refusal_of(_serve_alone, files, False)[1]]
+    messages = [refusal_of(serve_alone, files, False)[1]]
     with directory_with(files) as data_dir:
         messages.append("".join(run_command("log", "verify", data_dir)[1:]))
         messages.append(run_command("backup", data_dir.with_name("backup"), "--data-dir", data_dir)[2])

@@ -12,9 +12,10 @@ from itertools import product
 import pytest
 import trio
 
+from tests.kit.command_line import run
 from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, disk_states
-from tests.tools.backup.test_commands import listing, run
+from tests.tools.backup.directories import listing
 from trioquorum.storage.layout import Layout, record_layout
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid

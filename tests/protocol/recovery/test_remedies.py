@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import fields
 
 from tests.protocol.reconfig.kit import SETTINGS, operator
+from tests.protocol.recovery.damage import standalone_files
 from tests.protocol.recovery.disks import (
     directory_with,
     disk_states,
@@ -26,10 +27,8 @@ from tests.protocol.recovery.disks import (
     without,
     without_newest,
 )
-from tests.protocol.recovery.test_damage import standalone_files
-from tests.protocol.recovery.test_repair import E1, E2, damaged, origin
-from tests.storage.kit import directory, load
-from tests.storage.test_database import tree_of
+from tests.protocol.recovery.kit import damaged, origin
+from tests.storage.kit import E1, E2, directory, load, tree_of
 from trioquorum import events
 from trioquorum.config import Settings
 from trioquorum.errors import StorageError, first_cause

@@ -2,7 +2,6 @@
 
 import os
 
-import msgspec
 import pytest
 import trio
 
@@ -15,9 +14,9 @@ from tests.protocol.recovery.disks import (
     unchecked_ensemble,
     without,
 )
-from tests.protocol.recovery.test_damage import record_offsets, zeroed
+from tests.protocol.recovery.kit import damaged, origin, play
 from tests.simulator.kit import events_of
-from tests.storage.kit import directory, load, set_data
+from tests.storage.kit import E1, E2, E3, directory, load, set_data
 from trioquorum.errors import CorruptLog, StorageError
 from trioquorum.events import BestReplicaIncomplete, DamageFound, DamageRepaired, Events, RepairBlocked
 from trioquorum.peer.standalone import FORK_EPOCHS
@@ -31,28 +30,6 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.reconfig import parse_config
-
-E1, E2, E3 = 1 << 32, 2 << 32, 3 << 32
-
-
-def damaged():
-    """Return a member's files with a hole before the last record, and the content of the damaged log."""
-    files = disk_states()["current"].files
-    files = without(files, *(name for _, name in sorted_by_zxid(files, SNAPSHOT)[1:]))
-    _, name = sorted_by_zxid(files, LOG)[0]
-    log = zeroed(files[name], record_offsets(files[name])[2], 200)
-    return files | {name: log}, log
-
-
-def play(disks, scenario):
-    async def main():
-        async with unchecked_ensemble() as ensemble:
-            for peer, files in zip(ensemble.peers.values(), disks, strict=True):
-                peer.disk = MemoryDisk(files)
-            await ensemble.start()
-            await scenario(ensemble)
-
-    run(0, main)
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -140,10 +117,6 @@ def test_data_that_may_be_a_members_gets_a_new_identity_when_served_standalone()
 
 
 # Files that contradict each other
-
-
-def origin(**fields):
-    return {"origin": msgspec.json.encode({"epoch": 0, "committed": "0"} | fields)}
 
 
 @pytest.mark.parametrize("later", [[], [[E2 + 1]]])

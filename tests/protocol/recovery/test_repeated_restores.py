@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, files_in, files_of, unchecked_ensemble
+from tests.protocol.recovery.kit import NOW_MS
 from tests.simulator.kit import events_of
 from trioquorum.errors import StorageError
 from trioquorum.events import HistoryKept
@@ -17,7 +18,6 @@ from trioquorum.tools.backup import archive, restoring
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.zab.restores import clock_epoch
 
-NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
 
 

@@ -13,6 +13,7 @@ from tests.peer import test_linearizable_sync as confirmation
 from tests.protocol.ensembles import test_full_disk as full_disk
 from tests.protocol.explorer.safeguards import wrap
 from tests.protocol.recovery import (
+    simulated_operator,
     test_interruptions as interruptions,
     test_matrix as matrix,
     test_rollbacks as rollbacks,
@@ -63,7 +64,9 @@ def ignore_torn_snapshot(patch):
 def forget_to_extend(patch):
     """The stored disk states depend on this safeguard, so the matrix gets new ones."""
     async_stub(Completeness, "extend")(patch)
-    patch.setattr(matrix, "disk_states", cache(disk_states.__wrapped__))
+    fresh_states = cache(disk_states.__wrapped__)
+    for module in (matrix, simulated_operator):
+        patch.setattr(module, "disk_states", fresh_states)
 
 
 def trust_any_replica(patch):

@@ -10,8 +10,7 @@ import trio.testing
 from trio.testing import MockClock
 
 from tests.protocol.upstream.kit import Raw, RawLeader, raw_leader
-from tests.storage.kit import create
-from tests.storage.test_database import tree_of
+from tests.storage.kit import create, tree_of
 from tests.zab.kit import zx
 from trioquorum.config import Settings
 from trioquorum.events import Event, SnapshotTaken

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from tests.kit.frame_client import Raw as RawClient, session
 from tests.kit.raw_clients import create
 from tests.protocol.upstream.kit import Raw, ack_epoch, dial, introduce, raw_voter
-from tests.storage.test_database import directory, tree_of
+from tests.storage.kit import directory, tree_of
 from tests.zab.kit import zx
 from trioquorum.client import Client
 from trioquorum.errors import LinkClosed, RequestFailed

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import trio
-from typer.testing import CliRunner
 
 from tests.kit.certificates import peer_tls
+from tests.kit.command_line import run
 from tests.storage.kit import expected_tree, image, load, seen_tree
+from tests.tools.backup.directories import lay_out, listing, loaded
 from tests.tools.backup.kit import told
 from trioquorum import Server
-from trioquorum.cli import app
 from trioquorum.config import load_peers_toml
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.storage.epochs import Epochs
@@ -31,33 +31,9 @@ GOOD = "ens-restart-snap-s1"
 CURRENT = {"standalone-plain": 0, "ens-restart-snap-s1": 1, "ens-leader-loss-s3": 3, "ens-reconfig-s1": 2}
 
 
-def run(*arguments: object) -> tuple[int, str, str]:
-    """Exit code, standard output and standard error of ``trioquorum`` with these arguments."""
-    result = CliRunner().invoke(app, [str(argument) for argument in arguments])
-    assert result.exception is None or isinstance(result.exception, SystemExit), result.exc_info
-    return result.exit_code, result.stdout, result.stderr
-
-
 @pytest.fixture
 def source(tmp_path: Path) -> Path:
     return lay_out(GOOD, tmp_path / "source")
-
-
-def lay_out(name: str, folder: Path) -> Path:
-    """Write the fixture image ``name`` into ``folder`` as a data directory."""
-    (folder / "version-2").mkdir(parents=True)
-    for file, content in image(name).items():
-        (folder / "version-2" / file).write_bytes(content)
-    return folder
-
-
-def listing(folder: Path) -> dict[str, bytes]:
-    return {str(file.relative_to(folder)): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
-
-
-def loaded(folder: Path) -> DataTree:
-    """Return the tree that a server would load from ``folder``."""
-    return trio.run(load_directory, folder).tree
 
 
 def backed_up(source: Path, folder: Path) -> dict[str, Any]:

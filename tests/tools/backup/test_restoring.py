@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.command_line import run
 from tests.kit.processes import Ensemble, tree_of
+from tests.tools.backup.directories import lay_out, listing, loaded
 from tests.tools.backup.kit import told
-from tests.tools.backup.test_commands import lay_out, listing, loaded, run
 from trioquorum import Server
 from trioquorum.client.blocking import Client
 from trioquorum.tools.backup.archive import MANIFEST

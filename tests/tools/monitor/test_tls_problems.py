@@ -10,7 +10,7 @@ from tests.kit.certificates import Authority, peer_tls
 from tests.kit.launcher import wait_until
 from tests.kit.mixed import MixedEnsemble
 from tests.server.test_organisation_tls import negotiate, openssl
-from tests.server.test_tls import serving
+from tests.server.tls_server import serving
 from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings
