@@ -17,7 +17,9 @@ pytest_plugins = [
 ]
 
 # These helpers make the checks of many tests, so their failed assertions should show the values.
-pytest.register_assert_rewrite("tests.protocol.recovery.simulated_operator")
+pytest.register_assert_rewrite(
+    "tests.compatibility.interop.crashes", "tests.protocol.recovery.simulated_operator", "tests.simulator.story"
+)
 
 LONG = ("tests/browser/", "tests/compatibility/interop/", "tests/project/bench/")
 """Directories whose tests need third-party programs, or run benchmarks."""

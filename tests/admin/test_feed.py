@@ -12,7 +12,7 @@ from trio.testing import lockstep_stream_pair
 from trio_websocket import wrap_client_stream
 from typer.testing import CliRunner
 
-from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, frames, until
+from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, decode_recording, frames, until
 from trioquorum import cli, events as kinds
 from trioquorum.admin import feed
 from trioquorum.admin.event_file import PAST_FILE
@@ -28,9 +28,7 @@ from trioquorum.admin.feed import (
     HistoryFrame,
     Past,
     Problem,
-    RecordedFrame,
     Recorder,
-    RecordingHead,
     Snapshot,
     Tasks,
     convert_event,
@@ -314,13 +312,6 @@ async def test_exceeding_request_rate_closes_feed(tmp_path: Path) -> None:
 # ``trioquorum simulate --record``: what is written is what happened, and the run is the same one.
 
 
-def parts(data: bytes, frames: int) -> tuple[RecordingHead, list[RecordedFrame]]:
-    """Decode a recording that contains ``frames`` frames."""
-    objects = msgspec.msgpack.decode(b"\xdd" + (frames + 1).to_bytes(4, "big") + data, type=list[msgspec.Raw])
-    head = msgspec.msgpack.decode(objects[0], type=RecordingHead)
-    return head, [msgspec.msgpack.decode(each, type=RecordedFrame) for each in objects[1:]]
-
-
 @pytest.mark.long
 def test_recording_contains_all_trace_events() -> None:
     plan = Choice(peers=3, safety_s=5).plan(7)
@@ -332,7 +323,7 @@ def test_recording_contains_all_trace_events() -> None:
     same: list[str] = []
     assert simulate(plan, tell=same.append).failure is None
     assert lines == same
-    head, frames = parts(file.getvalue(), len(lines))
+    head, frames = decode_recording(file.getvalue(), len(lines))
     assert (head.recording, head.kind, head.title) == (1, "simulation", "seed 7")
     assert [member.id for member in head.members[:3]] == [1, 2, 3]
     events = [convert_frame(frame.frame) for frame in frames]
@@ -354,7 +345,7 @@ def test_recording_size_is_bounded() -> None:
     recorder._count = limit
     recorder.add(2.0, 1, Committed(zxid=2))
     assert recorder.left_out == 1
-    _, frames = parts(file.getvalue(), 3)
+    _, frames = decode_recording(file.getvalue(), 3)
     assert [frame.frame["mono_us"] for frame in frames] == [1_500_000] * 3
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.admin.test_commands import server
+from tests.admin.servers import server
 from trioquorum.admin.feed import Problem
 from trioquorum.admin.feed_connection import CLIENTS_HIDDEN_REASON, PATHS_MAX, list_clients
 from trioquorum.client import connect_tcp

@@ -13,7 +13,7 @@ import pytest
 from kazoo.security import make_acl, make_digest_acl
 from typer.testing import CliRunner
 
-from tests.admin.test_commands import ROOT, Administered
+from tests.admin.servers import ROOT, Administered
 from tests.kit.launcher import free_ports, mode, wait_until
 from trioquorum.cli import app
 from trioquorum.tools.monitor import admin_client

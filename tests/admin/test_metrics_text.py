@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.admin.test_commands import server
+from tests.admin.servers import server
 from tests.kit.certificates import Authority
 from tests.kit.launcher import four_letter
 from trioquorum.client import connect_tcp

@@ -9,7 +9,7 @@ import trio
 
 from tests.admin.scene import config
 from tests.storage.kit import load
-from tests.tools.monitor.test_status import Answers, answer, serving
+from tests.tools.monitor.fake_servers import Answers, answer, serving
 from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.sampling import MemberProbe, Sampler
 from trioquorum.admin.settings import AdminLimits

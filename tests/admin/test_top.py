@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from tests.admin.test_commands import Administered
+from tests.admin.servers import Administered
 from tests.kit.launcher import wait_until
 from trioquorum.admin.state import ObservedPeer
 from trioquorum.admin.top import KEYS_KEPT, SLOW_REQUESTS_MAX, TRIM_THRESHOLD, RequestSampler

@@ -8,7 +8,7 @@ import pytest
 from kazoo.client import KazooClient
 from playwright.sync_api import expect
 
-from tests.browser.test_accessibility import FAINT
+from tests.browser.kit import FAINT
 from trioquorum.admin.port import FOLDER
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.admin.test_feed import parts
+from tests.admin.scene import decode_recording
 from tests.browser.conftest import WITHIN_S, RunningEnsemble, Watched
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
@@ -194,13 +194,13 @@ def whole(data: bytes) -> tuple[RecordingHead, list[RecordedFrame]]:
     while least < most:
         middle = (least + most) // 2
         try:
-            return parts(data, middle)
+            return decode_recording(data, middle)
         except msgspec.DecodeError as error:
             if "truncated" in str(error):
                 most = middle
             else:
                 least = middle + 1
-    return parts(data, least)
+    return decode_recording(data, least)
 
 
 HEAD = encode(RecordingHead(recording=1, kind="live", title="<b>bold</b>", members=[member(1)]))

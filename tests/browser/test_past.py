@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
-from tests.browser.test_tree import choose
+from tests.browser.kit import choose
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 

@@ -9,6 +9,7 @@ from kazoo.security import make_digest_acl
 from playwright.sync_api import expect
 
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Watched
+from tests.browser.kit import choose
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -28,15 +29,6 @@ def tree(opened: Watched) -> Watched:
     opened.tab("tree")
     expect(opened.page.locator(".at-session")).to_contain_text("session 0x")
     return opened
-
-
-def choose(tree: Watched, path: str) -> None:
-    """Expand the ancestors of ``path`` and select the znode."""
-    parts = path.strip("/").split("/")
-    tree.page.click('.label[data-path="/"]')
-    for depth in range(1, len(parts) + 1):
-        tree.page.locator(f'.label[data-path="/{"/".join(parts[:depth])}"]').click()
-    expect(tree.page.locator(".znode h2")).to_have_text(path)
 
 
 def test_create_edit_watch_and_delete_znode(tree: Watched, client: Any) -> None:

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
-from tests.tools.monitor.test_explaining import STORY, at, begins, changes, elected, hears, looks, serves
+from tests.tools.monitor.election_events import STORY, at, begins, changes, elected, hears, looks, serves
 from trioquorum.events import Event, PeerStopped, StateChanged
 from trioquorum.tools.monitor.explaining import PeerEvent, explain, group_elections
 

@@ -8,7 +8,7 @@ import trio
 import typer
 from typer.testing import CliRunner
 
-from tests.admin.test_commands import Administered
+from tests.admin.servers import Administered
 from tests.kit.certificates import Authority
 from trioquorum.admin.identities import NO_KERBEROS
 from trioquorum.admin.signature import SASL_HEADER, sign

@@ -3,7 +3,7 @@
 import pytest
 from typer.testing import CliRunner
 
-from tests.admin.test_commands import Administered
+from tests.admin.servers import Administered
 from tests.kit.launcher import wait_until
 from trioquorum.cli import app
 from trioquorum.offline.moments import format_time

@@ -8,7 +8,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from tests.config.test_rewriting import FIRST, SECOND, THIRD, start, versioned, warnings_in, write_files
+from tests.config.kit import FIRST, SECOND, THIRD, start, versioned, warnings_in, write_files
 from tests.kit.launcher import free_ports
 from trioquorum.cli import app
 from trioquorum.client import connect_tcp

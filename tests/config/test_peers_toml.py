@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.config.kit import THREE
 from trioquorum import config
 from trioquorum.errors import ConfigError
 from trioquorum.peer.context import ObserverMasters
@@ -12,36 +13,6 @@ from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member, QuorumConfig
 
 TOO_SMALL = "peers.toml: throttles.connect_fill_time_ms is 0; it must be at least 1"
-
-THREE = """
-[ensemble]
-tick_time_ms = 500
-four_letter_words = ["ruok"]
-
-[limits]
-snap_count = 7
-
-[[peer]]
-id = 3
-quorum = "tcp://127.0.0.1:2883"
-election = "tcp://127.0.0.1:3883"
-role = "observer"
-
-[[peer]]
-id = 1
-quorum = "tcp://127.0.0.1:2881"
-election = "tcp://127.0.0.1:3881"
-client = "tcp://127.0.0.1:2181"
-admin = "http://127.0.0.1:8081"
-
-[[peer]]
-id = 2
-quorum = "tcp://[::1]:2882"
-election = "ws://h2:3882"
-client = "tcp://[::]:2181"
-observer_master = "tcp://[::1]:2892"
-weight = 2
-"""
 
 
 def write(tmp_path: Path, text: str) -> Path:

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.config.test_peers_toml import THREE
+from tests.config.kit import THREE
 from trioquorum import config
 from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
 from trioquorum.config.report import config_warnings

@@ -5,55 +5,17 @@ import itertools
 import pytest
 import trio
 
+from tests.config.kit import SECOND, THIRD, start, versioned, warnings_in, write_files
 from trioquorum.config import load_peers_toml
 from trioquorum.config.zookeeper import rewriting
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
-from trioquorum.peer.members import Members
+from trioquorum.events import DynamicFileNotWritten
 from trioquorum.portable import WINDOWS
-from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.zab.reconfig import parse_config
 
-FIRST, SECOND, THIRD = 0x100000000, 0x100000005, 0x200000003
 OTHERS = "server.2=b:2888:3888:participant;0.0.0.0:2181\nserver.3=c:2888:3888:participant\n"
 ME = "server.1=a:2888:3888:participant"
-
-
-def versioned(lines, version):
-    return parse_config(f"{lines}\nversion={version:x}")
-
-
-def write_files(directory, members, static="clientPort=2181\n", dynamic=None):
-    (directory / "myid").write_text("1")
-    if dynamic:
-        (directory / dynamic).write_text(members)
-        members = f"dynamicConfigFile={(directory / dynamic).as_posix()}\n"
-    settings = f"# ours\ninitLimit=10\nsyncLimit=5\nreconfigEnabled=true\ndataDir={directory.as_posix()}\n"
-    (directory / "zoo.cfg").write_bytes(f"{settings}{static}{members}".encode())
-    return directory / "zoo.cfg"
-
-
-class Listeners:
-    """Stands in for the election and the client ports, which these tests do not run."""
-
-    def __getattr__(self, name):
-        return self
-
-    def __call__(self, *arguments):
-        pass
-
-
-async def start(config, disk=None):
-    """Start the membership of a server as ``peer/run.py`` does; by default, its data directory is empty."""
-    events = []
-    members = Members(
-        config, await Membership.load(disk or MemoryDisk(), config.quorum_config()), Events(events.append)
-    )
-    await members.reconcile_files()
-    members.attach(Listeners(), Listeners())
-    return members, events
 
 
 async def restart(file, *overrides, disk=None):
@@ -62,10 +24,6 @@ async def restart(file, *overrides, disk=None):
 
 def described(members):
     return members.committed.text(), members.last_seen.text(), members.my_client_addresses()
-
-
-def warnings_in(events):
-    return [event for event in events if isinstance(event, (DynamicFileNotWritten, MembershipKept))]
 
 
 STARTS = {

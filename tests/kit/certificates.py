@@ -2,6 +2,7 @@
 
 import datetime as dt
 import ssl
+import subprocess
 from pathlib import Path
 
 import trustme
@@ -131,3 +132,7 @@ def peer_sasl(folder: Path) -> dict[str, str]:
         '  username="peer"\n  password="secret";\n};\n'
     )
     return {"java.security.auth.login.config": str(file)}
+
+
+def openssl(directory, arguments):
+    subprocess.run(["openssl", *arguments.split()], cwd=directory, check=True, capture_output=True, timeout=60)

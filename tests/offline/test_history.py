@@ -9,6 +9,7 @@ import trio
 from typer.testing import CliRunner
 
 from tests.offline.histories import RandomHistory, shown
+from tests.storage.kit import IMAGES
 from trioquorum.cli import app
 from trioquorum.offline.replay import Change, Files, Replay, Subtree
 
@@ -62,8 +63,6 @@ def test_changes_match_consecutive_trees(seed: int, tmp_path: Path) -> None:
 
 
 # -- the command -------------------------------------------------------------------------------------------------------
-
-IMAGES = Path(__file__).parents[1] / "storage" / "images"
 
 
 def run(*arguments: object) -> tuple[int, str, str]:

@@ -4,7 +4,6 @@ import pytest
 import trio
 
 from tests.kit.command_line import run as run_command
-from tests.offline.test_history import IMAGES
 from tests.protocol.recovery.disks import (
     directory_with,
     files_of,
@@ -13,6 +12,7 @@ from tests.protocol.recovery.disks import (
     restored,
     unchecked_ensemble,
 )
+from tests.storage.kit import IMAGES
 from trioquorum.offline.logs import truncate
 from trioquorum.offline.moments import format_time
 from trioquorum.storage.memory_disk import MemoryDisk

@@ -1,8 +1,14 @@
-"""A disk whose flushes a test releases one by one, to control how long requests stay in flight."""
+"""Helpers of the pipeline tests: a disk whose flushes a test releases one by one, and access to a leader's service."""
 
+from collections.abc import Callable
+
+import msgspec
 import trio
 
+from trioquorum.peer.run import serve
+from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.testing import MemoryEnsemble
 
 
 class GatedDisk(MemoryDisk):
@@ -32,3 +38,12 @@ class GatedDisk(MemoryDisk):
         await super().flush(name, size)
         if self._turns is not None and name.startswith("log."):
             await self._turns.acquire()
+
+
+async def start_leader(ensemble: MemoryEnsemble, leads: Callable[[LeaderService], object]) -> None:
+    """Start peer 1 as the leader, and append its service to ``leads``."""
+    ensemble.peers[1].serve = lambda config, events, around: serve(
+        config, events, msgspec.structs.replace(around, on_service=leads)
+    )
+    await ensemble.start(1)
+    await ensemble.wait_serving()

@@ -1,30 +1,18 @@
 """The leader's work in a single wake-up."""
 
-from collections.abc import Callable
-
-import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
 
+from tests.pipeline.kit import start_leader
 from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.peer.run import serve
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.testing import MemoryEnsemble, open_ensemble, server_line
+from trioquorum.testing import open_ensemble, server_line
 from trioquorum.tree.digest import VERSION
 from trioquorum.wire.records import SetDataRequest
 from trioquorum.wire.txn import TxnDigest, decode_txn
 from trioquorum_transports.memory import MemoryNetwork
-
-
-async def start(ensemble: MemoryEnsemble, leads: Callable[[LeaderService], object]) -> None:
-    """Start peer 1 as the leader, and append its service to ``leads``."""
-    ensemble.peers[1].serve = lambda config, events, around: serve(
-        config, events, msgspec.structs.replace(around, on_service=leads)
-    )
-    await ensemble.start(1)
-    await ensemble.wait_serving()
 
 
 async def test_reconfig_reply_is_flushed_immediately(autojump_clock: MockClock) -> None:
@@ -35,7 +23,7 @@ async def test_reconfig_reply_is_flushed_immediately(autojump_clock: MockClock) 
         service.outputs.append(lambda: sent.append(service.tree.last_zxid))
 
     async with open_ensemble(MemoryNetwork(), peers=1, joiners=1, settings=SETTINGS, start=False) as ensemble:
-        await start(ensemble, leads)
+        await start_leader(ensemble, leads)
         async with operator(ensemble, 1) as client:
             _, stat = await client.reconfig([server_line(2, "observer")])
             assert sent[-1] == stat.mzxid
@@ -48,7 +36,7 @@ async def test_request_above_learner_frame_limit_is_rejected(autojump_clock: Moc
         service.request_bytes_max = len(SetDataRequest("/a", longest, -1).encode())
 
     async with open_ensemble(MemoryNetwork(), peers=1, start=False) as ensemble:
-        await start(ensemble, leads)
+        await start_leader(ensemble, leads)
         async with ensemble.client() as client:
             await client.create("/a")
             await client.set("/a", longest)

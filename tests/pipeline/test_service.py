@@ -6,7 +6,7 @@ import trio
 
 from tests.kit.frame_client import session
 from tests.kit.raw_clients import create, exists
-from tests.pipeline.test_leader import start
+from tests.pipeline.kit import start_leader
 from tests.simulator.kit import events_of
 from trioquorum.config import Settings
 from trioquorum.events import LocalSessionChanged
@@ -22,7 +22,7 @@ async def test_request_observer_receives_every_request_and_the_zxid_of_an_answer
         answered=lambda _client, op, _payload, zxid, _since, _now: answered.append((op, zxid)),
     )
     async with open_ensemble(MemoryNetwork(), peers=1, flush_latency_s=0.1, start=False) as ensemble:
-        await start(ensemble, lambda service: service.options.observers.append(observer))
+        await start_leader(ensemble, lambda service: service.options.observers.append(observer))
         async with session(ensemble, 1) as client:
             await client.send(create(1, "/a"), exists(2, "/a"))
             created = await client.reply()

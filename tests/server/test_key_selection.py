@@ -23,7 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.kit.certificates import Authority
 from tests.kit.samples import sample
-from tests.server.test_key_stores import shake_hands
+from tests.server.handshakes import shake_hands
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.events import CertificatesKept, CertificatesReloaded

@@ -1,6 +1,5 @@
 """Key stores created by Java's keytool work like PEM files."""
 
-import ssl
 import sys
 import tempfile
 from pathlib import Path
@@ -10,32 +9,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 
 from tests.kit.certificates import Authority, encrypted
-from trioquorum.config.security import TlsSettings
+from tests.server.handshakes import shake_hands
+from tests.server.key_stores import STORES, settings
 from trioquorum.errors import ConfigError
 from trioquorum.server.tls.contexts import client_context, own_certificate, server_context
-
-STORES = Path(__file__).parent / "stores"
-
-
-def settings(kind: str, **changes: str) -> TlsSettings:
-    files = {"key_file": str(STORES / f"key.{kind}"), "trust_file": str(STORES / f"trust.{kind}")}
-    return TlsSettings(**{**files, "key_password": "secret", "trust_password": "secret", **changes})
-
-
-def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> dict[str, object] | None:
-    """Run an in-memory handshake, and return the client certificate that the server received."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)]
-    waiting = list(ends)
-    for _ in range(6):
-        for end in list(waiting):
-            try:
-                end.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
-            waiting.remove(end)
-    assert waiting == []
-    return ends[1].getpeercert()
 
 
 @pytest.mark.parametrize("kind", ["jks", "p12"])

@@ -13,7 +13,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.server.test_key_stores import settings
+from tests.kit.certificates import openssl
+from tests.server.handshakes import negotiate
+from tests.server.key_stores import settings
 from trioquorum.config import standalone
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
@@ -38,25 +40,9 @@ except ssl.SSLError:  # Some builds of OpenSSL have no DHE.
     SUITES["TLS_DHE_RSA_WITH_AES_256_GCM_SHA384"] = None
 
 
-def negotiate(server, client):
-    """Run a handshake in memory, and return the cipher suite."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)]
-    for end in ends * 3:
-        with suppress(ssl.SSLWantReadError):
-            end.do_handshake()
-    for end in ends:
-        end.do_handshake()
-    return ends[1].cipher()[0]
-
-
 async def findings(tls):
     config = msgspec.structs.replace(standalone(), tls=tls)
     return [each.text for each in await inspect_certificates(config, wall_clock_ms() / 1000)]
-
-
-def openssl(directory, arguments):
-    subprocess.run(["openssl", *arguments.split()], cwd=directory, check=True, capture_output=True, timeout=60)
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulator.test_checkers import CHANGED, CHILDREN, CREATED, A, B, Story, reconnects, refused, two_sessions
+from tests.simulator.story import CHANGED, CHILDREN, CREATED, A, B, Story, reconnects, refused, two_sessions
 from trioquorum.client import State
 from trioquorum.errors import Code
 from trioquorum.simulator.history import Call

@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.simulator.test_checkers import TIMEOUT_MS, A, Story
+from tests.simulator.story import TIMEOUT_MS, A, Story
 from trioquorum.client import State
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.events import LearnerSyncing, LinkDown, LinkUp, StateChanged

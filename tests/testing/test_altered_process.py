@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from tests.kit.samples import sample
-from tests.testing.test_pytest_plugin import run
+from tests.testing.kit import run_pytest
 from trioquorum.testing import ZooKeeper
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -64,7 +64,7 @@ def test_later(zookeeper_ensemble, zookeeper_session):
     sample(product(ALTERATIONS, ["zookeeper", "zookeeper_ensemble", "zookeeper_session"]), long=4),
 )
 def test_altered_process_affects_no_server(tmp_path, alteration, fixture):
-    output = run(
+    output = run_pytest(
         tmp_path, TESTS.format(alteration=ALTERATIONS[alteration], fixture=fixture), "-p", "pyfakefs.pytest_plugin"
     )
     assert output.splitlines()[-1].startswith("2 passed in"), output
@@ -93,6 +93,6 @@ def test_restrictive_acls_do_not_fail_the_teardown(tmp_path, server):
             "own with a super user": ["-o", 'zookeeper_settings=super_digest = "me:D/InIHSb7yEEbrWz8b9l71RjZJU="'],
             "external": ["--trioquorum-hosts", external.hosts],
         }
-        output = run(tmp_path, PRIVATE_ZNODES, *options[server])
+        output = run_pytest(tmp_path, PRIVATE_ZNODES, *options[server])
     assert output.splitlines()[-1].startswith("2 passed in"), output
     assert server != "own" or "znodes left: 0" in output

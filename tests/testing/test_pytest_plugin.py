@@ -9,29 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.kit.samples import sample
+from tests.testing.kit import ENVIRONMENT, run_pytest
 from trioquorum.testing import ZooKeeper
 
 pytestmark = pytest.mark.realtime
 
-ROOT = Path(__file__).parents[2]
-ENVIRONMENT = {
-    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-    "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "transports"))),
-}
-
-
-def run(folder: Path, text: str, *options: str) -> str:
-    """Run pytest on a file with this text, and return its output."""
-    (folder / "test_it.py").write_text(text)
-    command = [sys.executable, "-m", "pytest", "-p", "trioquorum.testing.pytest_plugin", "-q", "-rA", *options]
-    return subprocess.run(
-        command, cwd=folder, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False
-    ).stdout
-
 
 @pytest.mark.slow
 def test_fixtures_honor_markers_and_isolate_tests(tmp_path: Path) -> None:
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import pytest
@@ -63,7 +49,7 @@ def test_nothing_is_left_of_it(zookeeper_proc, zookeeper_session):
 
 @pytest.mark.slow
 def test_server_failure_fails_current_test(tmp_path: Path) -> None:
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import time
@@ -99,7 +85,7 @@ def test_ini_settings_and_hosts_option(tmp_path: Path, option: str) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\nzookeeper_settings =\n    tick_time_ms = 60\n")
     with ZooKeeper() as elsewhere:
         elsewhere.load({"/theirs": b""})
-        said = run(
+        said = run_pytest(
             tmp_path,
             f"""
 def test_settings(zookeeper, zookeeper_client):
@@ -123,7 +109,7 @@ def test_hosts(zookeeper_session, zookeeper_client):
 )
 def test_invalid_ini_setting_is_reported(tmp_path: Path, line: str, message: str) -> None:
     (tmp_path / "pytest.ini").write_text(f"[pytest]\nzookeeper_settings =\n    {line}\n")
-    assert message in run(tmp_path, "def test_it(zookeeper): pass")
+    assert message in run_pytest(tmp_path, "def test_it(zookeeper): pass")
 
 
 OWN_OPTIONS = """
@@ -142,7 +128,7 @@ def test_project_options_and_fixtures_take_precedence(tmp_path: Path, place: str
     if place == "early_plugin.py":
         monkeypatch.setenv("PYTEST_ADDOPTS", "-p early_plugin")
     given = () if place.startswith("deep") else ("--zookeeper-port=x",)  # pytest finds that file only after parsing
-    said = run(
+    said = run_pytest(
         tmp_path,
         f"""
 import pytest
@@ -166,7 +152,7 @@ def test_it(request, zookeeper_async_client):
 
 @pytest.mark.slow
 def test_missing_kazoo_is_an_error(tmp_path: Path) -> None:
-    said = run(tmp_path, "import sys\nsys.modules['kazoo'] = None\ndef test_it(zookeeper_client): pass")
+    said = run_pytest(tmp_path, "import sys\nsys.modules['kazoo'] = None\ndef test_it(zookeeper_client): pass")
     assert "1 error" in said, said
     assert "pip install 'trioquorum[testing]'" in said
 
@@ -197,7 +183,7 @@ def test_plugin_supports_old_pytest_versions(tmp_path: Path, versions: str, monk
     install = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--no-deps", "--target", tmp_path / "old"]
     subprocess.run([*install, *versions.split()], check=True)
     monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{tmp_path / 'old'}{os.pathsep}{ENVIRONMENT['PYTHONPATH']}")
-    said = run(
+    said = run_pytest(
         tmp_path,
         f"""
 import pytest
@@ -218,7 +204,7 @@ def test_server_failure(zookeeper):
 
 
 def test_unused_plugin_imports_no_server_modules(tmp_path: Path) -> None:
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import sys
@@ -235,7 +221,7 @@ def test_it():
 
 @pytest.mark.slow
 def test_async_client_fixture_with_anyio_and_trio(tmp_path: Path) -> None:
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import pytest
@@ -259,7 +245,7 @@ async def test_with_trio(zookeeper_session, zookeeper_async_client):
 @pytest.mark.slow
 def test_async_client_fixture_with_pytest_asyncio(tmp_path: Path) -> None:
     pytest.importorskip("pytest_asyncio")
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import pytest
@@ -286,7 +272,7 @@ async def test_with_trio(zookeeper_async_client):
 @pytest.mark.long
 def test_plugin_works_with_xdist_anyio_and_trio(tmp_path: Path) -> None:
     pytest.importorskip("xdist")
-    said = run(
+    said = run_pytest(
         tmp_path,
         """
 import pytest

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from tests.tree.kit import TIME_MS, Connection, Server, at, create, create_ttl, multi, set_acl, set_data
-from tests.tree.test_properties import Clients, Step, acls, closes, nodes
+from tests.tree.steps import Clients, Step, acls, closes, nodes
 from trioquorum.tree.apply import Applied
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import node_digest

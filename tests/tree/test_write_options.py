@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.wire.test_certificate import SUBJECTS
+from tests.wire.subjects import SUBJECTS
 from trioquorum.tree.write_options import is_distinguished_name, is_principal
 
 

@@ -1,6 +1,7 @@
 """Bytes recorded from Apache ZooKeeper, and the mapping from Java's field names to ours."""
 
 import json
+import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,15 @@ from trioquorum.wire.quorum import LearnerInfo
 VECTORS = Path(__file__).parent / "vectors"
 
 Leaf = tuple[str, object]
+
+QUORUM = (
+    "fresh-start-workload",
+    "multi-address",
+    "observer-join",
+    "restart-diff",
+    "restart-trunc",
+    "revalidate",
+)
 
 
 class Vector(msgspec.Struct):
@@ -128,3 +138,27 @@ def tolerate(decode: Callable[..., Any], *arguments: Any) -> bool:
     except PeerProtocolError:
         return False
     return True
+
+
+def one_way(pieces: list[Piece], *, outgoing: bool) -> list[bytes]:
+    return [piece.data for piece in pieces if piece.outgoing is outgoing]
+
+
+def cuts(stream: bytes, seed: int) -> list[bytes]:
+    """The stream in pieces of random sizes, most of them small, some empty."""
+    chance = random.Random(seed)
+    chunks = []
+    at = 0
+    while at < len(stream):
+        size = chance.choice((0, 1, 2, 3, 5, 17, 400))
+        chunks.append(stream[at : at + size])
+        at += size
+    return chunks
+
+
+def bytewise(stream: bytes) -> list[bytes]:
+    return [stream[at : at + 1] for at in range(len(stream))]
+
+
+def quorum_links(name: str) -> list[list[Piece]]:
+    return [each for link, each in load_conversation(f"quorum-{name}").items() if link.startswith("l")]

@@ -1,13 +1,22 @@
 """Conversations and records recorded from ZooKeeper 3.8.0 decode, and re-encode to the same bytes."""
 
-import random
 from collections import Counter
 
 import pytest
 
 from tests.wire import dissect
 from tests.wire.dissect import dissect as dissect_record, framed, framing_of
-from tests.wire.kit import Piece, Vector, load_conversation, load_vectors, our_name
+from tests.wire.kit import (
+    QUORUM,
+    Vector,
+    bytewise,
+    cuts,
+    load_conversation,
+    load_vectors,
+    one_way,
+    our_name,
+    quorum_links,
+)
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.framing import FrameSplitter
 from trioquorum.wire.client import REQUEST_HEADER, decode_connect, frame, session_password
@@ -26,35 +35,7 @@ from trioquorum.wire.records import ConnectResponse, Op, ReplyHeader, Xid
 # Whole recorded conversations with Java ZooKeeper 3.8.0: everything decodes and gives the same bytes again.
 
 CLIENT = ("acl-auth", "create", "multi", "read-ops", "session-new", "watch-oneshot", "watch-setwatches")
-QUORUM = (
-    "fresh-start-workload",
-    "multi-address",
-    "observer-join",
-    "restart-diff",
-    "restart-trunc",
-    "revalidate",
-)
 PACKET_BYTES_MAX = 1 << 20
-
-
-def one_way(pieces: list[Piece], *, outgoing: bool) -> list[bytes]:
-    return [piece.data for piece in pieces if piece.outgoing is outgoing]
-
-
-def cuts(stream: bytes, seed: int) -> list[bytes]:
-    """The stream in pieces of random sizes, most of them small, some empty."""
-    chance = random.Random(seed)
-    chunks = []
-    at = 0
-    while at < len(stream):
-        size = chance.choice((0, 1, 2, 3, 5, 17, 400))
-        chunks.append(stream[at : at + size])
-        at += size
-    return chunks
-
-
-def bytewise(stream: bytes) -> list[bytes]:
-    return [stream[at : at + 1] for at in range(len(stream))]
 
 
 @pytest.mark.parametrize("name", CLIENT)
@@ -123,10 +104,6 @@ def test_read_only_flag_is_present_only_if_requested() -> None:
             assert len(answers[0]) == (41 if asked is not None else 40)
     assert with_flag[True]
     assert with_flag[False]
-
-
-def quorum_links(name: str) -> list[list[Piece]]:
-    return [each for link, each in load_conversation(f"quorum-{name}").items() if link.startswith("l")]
 
 
 @pytest.mark.parametrize("name", QUORUM)

@@ -8,8 +8,7 @@ from itertools import chain, pairwise
 import pytest
 
 from tests.wire import dissect
-from tests.wire.kit import VECTORS
-from tests.wire.test_conversations import QUORUM, bytewise, cuts, one_way, quorum_links
+from tests.wire.kit import QUORUM, VECTORS, bytewise, cuts, one_way, quorum_links
 from trioquorum.errors import PeerProtocolError
 from trioquorum.limits import REQUEST_BYTES_MAX
 from trioquorum.wire.election import decode_java_hello, encode_java_hello

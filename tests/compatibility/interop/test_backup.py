@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.compatibility.interop.test_crashes import progress
+from tests.compatibility.interop.crashes import progress
 from tests.kit.killable_client import DoomedClient
 from tests.kit.launcher import Zookeeper, four_letter, free_ports, mode, wait_until
 from tests.kit.load import Load

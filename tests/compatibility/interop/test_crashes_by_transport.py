@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from tests.compatibility.interop.test_crashes import check_all, progress, restart
+from tests.compatibility.interop.crashes import check_all, progress, restart
 from tests.kit.certificates import Authority
 from tests.kit.launcher import free_ports, mode, wait_until
 from tests.kit.load import Load

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.interop.test_rolling_upgrade import Upgrading
+from tests.compatibility.interop.upgrading import Upgrading
 from tests.kit.launcher import java_missing, wait_until
 from tests.kit.mixed import MixedEnsemble
 

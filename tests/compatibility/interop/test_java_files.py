@@ -17,8 +17,8 @@ from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.retry import KazooRetry
 from kazoo.security import make_acl, make_digest_acl
 
-from tests.compatibility.interop.test_crashes import leave_an_uncommitted_tail, progress
-from tests.compatibility.interop.test_reconfig import EXTRA, PASSWORD, server
+from tests.compatibility.interop.crashes import leave_an_uncommitted_tail, progress
+from tests.compatibility.interop.kit import PASSWORD, RECONFIG_SETTINGS, server_line
 from tests.kit.java_files import CONFIG, PROPERTIES, Judgement, Nodes, dump, judge
 from tests.kit.killable_client import DoomedClient
 from tests.kit.launcher import Kind, Zookeeper, free_ports, java_missing, wait_until
@@ -327,7 +327,7 @@ def test_java_loads_files_after_trunc_sync(tmp_path: Path) -> None:
 
 
 def test_java_loads_files_after_reconfig(tmp_path: Path) -> None:
-    with Ensemble(tmp_path, extra=EXTRA).start() as ensemble:
+    with Ensemble(tmp_path, extra=RECONFIG_SETTINGS).start() as ensemble:
         ensemble.wait_serving()
         leader = ensemble.leader()
         leaving, staying = ensemble.followers()
@@ -336,7 +336,7 @@ def test_java_loads_files_after_reconfig(tmp_path: Path) -> None:
         client.create("/a", b"1")
         client.reconfig(joining=None, leaving=str(leaving), new_members=None)
         client.set("/a", b"2")
-        client.retry(client.reconfig, server(ensemble, leaving, "observer"), None, None)
+        client.retry(client.reconfig, server_line(ensemble, leaving, "observer"), None, None)
         client.set("/a", b"3")
         text = client.get("/zookeeper/config")[0]
         ensemble.wait_equal()

@@ -8,6 +8,7 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError
 
+from tests.compatibility.interop.kit import write_through
 from tests.kit.launcher import Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
 from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
@@ -23,31 +24,6 @@ pytestmark = [
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Observers, their masters, and reconfigurations in ensembles of both kinds.
-
-
-def write_through(ensemble: MixedEnsemble, i: int) -> None:
-    """Write through server ``i``, and wait until all servers have applied the writes."""
-    client = ensemble.client(i)
-    client.create(f"/by{i}", b"x")
-    client.create(f"/by{i}/own", ephemeral=True)
-    for number in range(20):
-        client.set(f"/by{i}", b"%d" % number)
-    transaction = client.transaction()
-    transaction.create(f"/by{i}/multi")
-    transaction.check(f"/by{i}", 20)
-    assert transaction.commit()[0] == f"/by{i}/multi"
-    client.sync("/")
-    session = client.client_id
-    for other in ensemble.processes:
-        seen = ensemble.client(other)
-        seen.sync("/")
-        assert seen.get(f"/by{i}")[0] == b"19"
-        assert seen.exists(f"/by{i}/own").ephemeralOwner == session[0]
-        seen.stop()
-        seen.close()
-    client.stop()
-    client.close()
-    ensemble.wait_equal()
 
 
 def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:

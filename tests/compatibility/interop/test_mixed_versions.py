@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.interop.test_rolling_upgrade import Upgrading
+from tests.compatibility.interop.upgrading import Upgrading
 from tests.kit.gaps import Writing
 from tests.kit.launcher import wait_until
 from tests.kit.leases import heartbeat_ops

@@ -10,23 +10,15 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.exceptions import BadArgumentsException, BadVersionError, NewConfigNoQuorumError, NoAuthError
 
+from tests.compatibility.interop.kit import PASSWORD, RECONFIG_SETTINGS, server_line
 from tests.kit.gaps import Writing
 from tests.kit.launcher import mode, wait_until
 from tests.kit.processes import Ensemble
-from trioquorum.tree.acl import digest_id
 
 pytestmark = pytest.mark.realtime
 
 # ----------------------------------------------------------------------------------------------------------------------
 # kazoo's ``reconfig`` against real processes over TCP.
-
-PASSWORD = "super:secret"
-EXTRA = f'reconfig_enabled = true\nsuper_digest = "{digest_id(PASSWORD.encode())}"'
-
-
-def server(ensemble: Ensemble, i: int, role: str = "participant") -> str:
-    quorum, election, client = ensemble.quorum_ports[i], ensemble.election_ports[i], ensemble.ports[i]
-    return f"server.{i}=127.0.0.1:{quorum}:{election}:{role};127.0.0.1:{client}"
 
 
 @contextmanager
@@ -52,7 +44,7 @@ def taken_back(client: KazooClient, line: str) -> bytes | None:
 
 
 def test_remove_and_readd_leader(tmp_path: Path) -> None:
-    with Ensemble(tmp_path, extra=EXTRA).start() as ensemble:
+    with Ensemble(tmp_path, extra=RECONFIG_SETTINGS).start() as ensemble:
         leader = wait_until("there is a leader", lambda: leader_of(ensemble, 1, 2, 3))
         rest = [i for i in (1, 2, 3) if i != leader]
         with session(ensemble, rest[0]) as client:
@@ -65,12 +57,12 @@ def test_remove_and_readd_leader(tmp_path: Path) -> None:
                 client.reconfig(joining="server.9=garbage", leaving=None, new_members=None)
             client.create("/a", b"1")
             text, stat = client.reconfig(joining=None, leaving=str(leader), new_members=None)
-            lines = [server(ensemble, i) for i in rest]
+            lines = [server_line(ensemble, i) for i in rest]
             assert text.decode().splitlines() == [*lines, f"version={stat.mzxid:x}"]
             wait_until("another one leads", lambda: leader_of(ensemble, *rest))
             wait_until("the old one follows", lambda: mode(ensemble.ports[leader]) == "follower")
             wait_until("the client is back", lambda: client.retry(client.get, "/a")[0] == b"1")
-            text = wait_until("it keeps up again", lambda: taken_back(client, server(ensemble, leader)))
+            text = wait_until("it keeps up again", lambda: taken_back(client, server_line(ensemble, leader)))
             assert len(text.decode().splitlines()) == 4
             assert client.get("/zookeeper/config")[0] == text
         ensemble.kill(rest[0])

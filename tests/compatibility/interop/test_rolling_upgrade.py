@@ -8,28 +8,14 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
+from tests.compatibility.interop.upgrading import START, Upgrading
 from tests.kit.gaps import Writing
 from tests.kit.launcher import wait_until
-from tests.kit.processes import Ensemble
 
 pytestmark = pytest.mark.realtime
 
 FIRST = "7e5fbe3"
 """The commit with which format version 1 began."""
-
-START = "import sys; sys.path[:0] = {paths!r}; from trioquorum.cli import main; main()"
-
-
-class Upgrading(Ensemble):
-    """Peers in ``old`` run the earlier version."""
-
-    def __init__(self, folder: Path, earlier: Path) -> None:
-        super().__init__(folder, tick_time_ms=500)
-        self.old = set(self.ids)
-        self._paths = [str(earlier), str(earlier / "transports")]
-
-    def program(self, i: int) -> list[str]:
-        return ["-c", START.format(paths=self._paths)] if i in self.old else super().program(i)
 
 
 @pytest.fixture(scope="module")

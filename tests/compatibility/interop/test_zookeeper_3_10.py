@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from tests.compatibility.interop.test_java_roles import write_through
+from tests.compatibility.interop.kit import write_through
 from tests.kit.launcher import Zookeeper, four_letter, free_ports, java_3_10_missing
 from tests.kit.mixed import MixedEnsemble
 from trioquorum.errors import Code

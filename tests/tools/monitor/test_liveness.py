@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority
 from tests.kit.launcher import free_ports
-from tests.tools.monitor.test_status import LOOKING, NEWER, conf, leading, serving
+from tests.tools.monitor.fake_servers import LOOKING, NEWER, conf, leading, serving
 from trioquorum import cli
 from trioquorum.cli import monitor
 from trioquorum.config import load_peers_toml

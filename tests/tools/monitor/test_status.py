@@ -2,7 +2,7 @@
 
 import json
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,19 @@ from trio.testing import open_stream_to_socket_listener
 from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority
+from tests.tools.monitor.fake_servers import (
+    LOOKING,
+    NEWER,
+    NOT_ALLOWED,
+    NOT_SERVING,
+    OLDER,
+    SRVR,
+    Answers,
+    answer,
+    conf,
+    leading,
+    serving,
+)
 from trioquorum import cli
 from trioquorum.cli import monitor
 from trioquorum.config import PeerSpec, quorum_config
@@ -30,41 +43,6 @@ from trioquorum.tools.monitor.status import (
 from trioquorum.transport import Address
 
 pytestmark = pytest.mark.realtime
-
-SRVR = """\
-Zookeeper version: 3.8.0-${mvngit.commit.id}, built on 2024-12-29 17:54 UTC
-Latency min/avg/max: 0/4.4167/15
-Received: 17
-Sent: 18
-Connections: 3
-Outstanding: 0
-Zxid: %s
-Mode: %s
-Node count: 8
-"""
-NOT_SERVING = "This ZooKeeper instance is not currently serving requests\n"
-NOT_ALLOWED = "%s is not executed because it is not in the whitelist.\n"
-
-Answers = Mapping[str, str]
-
-
-def serving(role: str, zxid: int, sessions: int = 2) -> Answers:
-    return {
-        "srvr": SRVR % (hex(zxid), role),
-        "mntr": f"zk_version\t3.8.0\nzk_server_state\t{role}\nzk_global_sessions\t{sessions}\n",
-    }
-
-
-LOOKING: Answers = {"srvr": NOT_SERVING, "mntr": NOT_SERVING}
-
-
-async def answer(said: Answers, stream: trio.SocketStream) -> None:
-    """Serve one four-letter command with the responses in ``said``."""
-    async with stream:
-        word = b""
-        while len(word) < 4:
-            word += await stream.receive_some(4 - len(word))
-        await stream.send_all(said.get(word.decode(), NOT_ALLOWED % word.decode()).encode())
 
 
 async def answer_or_not(said: Answers, stream: Any) -> None:
@@ -160,12 +138,6 @@ async def test_leader_with_leader_serves_disabled() -> None:
 
 
 READ_ONLY = {"srvr": SRVR % ("0x100000001", "read-only"), "mntr": "zk_server_state\tread-only\n"}
-OLDER, NEWER = 0x100000009, 0x200000001
-
-
-def leading(zxid: int, synced: int) -> Answers:
-    said = serving("leader", zxid)
-    return {**said, "mntr": f"{said['mntr']}zk_synced_followers\t{synced}\n"}
 
 
 @pytest.mark.parametrize(
@@ -227,10 +199,6 @@ async def test_two_leaders_are_detected() -> None:
         serving("leader", 0x100000009), serving("leader", 0x200000001), serving("follower", 0x200000001)
     )
     assert [p.problem for p in found.peers] == ["is a leader beside the leader of epoch 2", None, None]
-
-
-def conf(sid: int, config: str) -> dict[str, str]:
-    return {"conf": f"clientPort=1\nserverId={sid}\nmembership: \n{config}"}
 
 
 async def test_members_are_discovered_from_ensemble() -> None:

@@ -6,10 +6,10 @@ import pytest
 import trustme
 from typer.testing import CliRunner
 
-from tests.kit.certificates import Authority, peer_tls
+from tests.kit.certificates import Authority, openssl, peer_tls
 from tests.kit.launcher import wait_until
 from tests.kit.mixed import MixedEnsemble
-from tests.server.test_organisation_tls import negotiate, openssl
+from tests.server.handshakes import negotiate
 from tests.server.tls_server import serving
 from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
