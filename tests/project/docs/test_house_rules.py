@@ -12,6 +12,9 @@ ROOT = Path(__file__).parents[3]
 PACKAGES = ["trioquorum", "transports"]
 FUNCTION_LINES_MAX = 70
 
+RERUN_OTHER_TESTS = ["tests/protocol/recovery/test_command_safeguards.py", "tests/protocol/recovery/test_safeguards.py"]
+"""These modules remove a safeguard and require an existing test to fail, so they must import that test itself."""
+
 _TEXT = (".py", ".md", "")
 
 
@@ -64,6 +67,39 @@ def test_no_machine_specific_paths(folder: str) -> None:
     files = [file for file in sorted((ROOT / folder).rglob("*")) if file.is_file() and file.suffix in _TEXT]
     path = re.compile(r"/(home|root|work|Users)/\w")
     assert [name(file) for file in files if path.search(file.read_text())] == []
+
+
+def imports_test_module(source: str) -> bool:
+    """Return whether ``source`` imports a ``test_*`` module, or a name from one."""
+    imported: list[str] = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            imported += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            imported += [f"{node.module}.{alias.name}" for alias in node.names]
+    return any(dotted.startswith("tests.") and ".test_" in dotted for dotted in imported)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import tests.zab.test_leader", True),
+        ("from tests.zab import kit, test_leader as leader", True),
+        ("def build():\n    from tests.zab.test_leader import config", True),
+        ("from tests.zab.kit import config", False),
+        ("from tests.testing import kit", False),
+    ],
+)
+def test_import_of_test_module_is_recognized(source: str, expected: bool) -> None:
+    assert imports_test_module(source) == expected
+
+
+def test_test_modules_are_not_imported() -> None:
+    """Shared code belongs in a helper module such as ``kit.py``, so that editing one test file cannot break another."""
+    mention = re.compile(r"(?<!def )\btest_")  # Parsing every file would take seconds.
+    sources = {name(file): file.read_text() for file in modules("tests", "bench", "ops")}
+    importers = [file for file, source in sources.items() if mention.search(source) and imports_test_module(source)]
+    assert importers == RERUN_OTHER_TESTS
 
 
 def test_every_package_has_init_file() -> None:
