@@ -3,18 +3,9 @@
 ``EpochAgreement`` (``zab/handshake.py``) counts the replies and decides; ``LeaderDiscovery`` adds the waits and their
 timeouts. ``Leading`` (``peer/leading.py``) creates one for each term, and writes the epochs to disk between its steps.
 
-The leader's task and the learners' tasks meet at five events, which are set in this order:
-
-1. ``_epoch_decided``: a quorum has reported its acceptedEpoch, so ``epoch`` is chosen (rule E).
-2. ``_epoch_known``: the leader has written acceptedEpoch, so learners may be sent the epoch.
-3. ``_epoch_acked``: a quorum has promised to follow no older leader (rule A).
-4. ``_may_sync``: the leader has written currentEpoch, so learners may be sent the history.
-5. ``quorum_formed``: a quorum has that history on disk (rule N).
-
-An event stays set, so a late learner passes through at once, and the leader does not track each learner's progress.
-
-Voters that wait for this leader cannot elect another one. So the leader does not rely on initLimit alone, but steps
-down as soon as its own disk hangs or a required voter refuses it.
+The leader's task and the learners' tasks meet at the events that ``__init__`` creates. A learner's call counts one
+reply, and waits until a quorum has replied. So a late learner passes through at once, and the leader does not have to
+track each learner's progress.
 
 Invariant: no learner is sent an epoch that is not on this peer's disk.
 """
@@ -41,10 +32,7 @@ BOOTSTRAP_WAIT_S_MAX: Final = 2.0
 
 
 class LeaderDiscovery:
-    """The epoch agreement of one term. ``epoch`` is −1 until a quorum has connected.
-
-    ``drop_learners`` takes a reason, closes all learners' links and stops accepting new ones.
-    """
+    """The epoch agreement of one term. ``drop_learners(reason)`` closes the learners' links and accepts no more."""
 
     def __init__(self, context: PeerContext, elections: ElectionDriver, drop_learners: Callable[[str], None]) -> None:
         config = context.config
@@ -55,7 +43,7 @@ class LeaderDiscovery:
         self._designated_limit_s = min(self._init_limit_s, 2 * config.tick_time_ms / 1000)
         self._epoch_write_timeout_s = context.next_epoch_write_timeout_s()
         self._quorum_connect_s = 0.0  # how long a quorum took to connect
-        self.epoch = -1
+        self.epoch = -1  # until a quorum has connected
         members = context.members
         self._agreement = EpochAgreement(
             config.my_id,
@@ -66,21 +54,15 @@ class LeaderDiscovery:
             written_under=members.written_under,
         )
         self._set_leader_summary(has_waited=False)
-        self._epoch_decided = trio.Event()
-        self._epoch_known = trio.Event()
-        self._epoch_acked = trio.Event()
         self._better_voter_error = ""  # the error message, if a voter has a better history
-        self._may_sync = trio.Event()
-        self.quorum_formed = trio.Event()
-
-    # The leader's steps, in order
+        self._epoch_decided = trio.Event()  # a quorum has reported its acceptedEpoch (rule E)
+        self._epoch_known = trio.Event()  # this peer has written acceptedEpoch
+        self._epoch_acked = trio.Event()  # a quorum has promised to follow no older leader (rule A)
+        self._may_sync = trio.Event()  # this peer has written currentEpoch
+        self.quorum_formed = trio.Event()  # a quorum has the history on disk (rule N)
 
     async def wait_for_epoch(self) -> None:
-        """Wait until a quorum has connected, which determines ``epoch``.
-
-        Raises:
-            RoleEnded: no quorum connected in time, an elector is LOOKING again, or this peer may not found a cluster.
-        """
+        """Wait until a quorum has connected, which determines ``epoch``, or raise ``RoleEnded``."""
         context = self._context
         my_id, accepted = context.config.my_id, context.epochs.accepted
         context.events.emit(PhaseChanged(phase="discovery", epoch=accepted))
@@ -137,8 +119,6 @@ class LeaderDiscovery:
         if self._agreement.ack_new_leader(sid, zxid):
             self.quorum_formed.set()
 
-    # Calls from the learners' tasks
-
     async def epoch_to_propose(self, sid: int, accepted_epoch: int) -> int:
         """Rule E: record a learner's acceptedEpoch, and return the new epoch once a quorum has connected."""
         self._propose_epoch(sid, accepted_epoch)
@@ -150,8 +130,6 @@ class LeaderDiscovery:
         """Rule A: record a learner's ACKEPOCH, and wait until a quorum has acknowledged and currentEpoch is written."""
         self._ack_epoch(sid, current_epoch, last_zxid)
         await wait_or_raise(self._may_sync, LinkClosed("no quorum acknowledged the new epoch"), self._init_limit_s)
-
-    # Counting replies
 
     def _propose_epoch(self, sid: int, accepted_epoch: int) -> None:
         epoch = self._agreement.propose_epoch(sid, accepted_epoch)

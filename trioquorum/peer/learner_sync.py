@@ -5,12 +5,10 @@
 
 1. Read the log on disk, if the learner needs older transactions than those in memory (``disk_records``).
 2. Wait until every proposal that the learner may have logged is committed and applied.
-3. Choose DIFF, TRUNC or SNAP (``plan_history``), and start to queue all later proposals in the learner's outbox.
-4. Send the history (``peer/history_sender.py``). If the outbox has filled up meanwhile, send its contents from the log.
+3. Choose DIFF, TRUNC or SNAP (``plan_history``), and without yielding start to queue all later proposals.
+4. Send the history (``peer/history_sender.py``). If the queue has filled up meanwhile, send its contents from the log.
 
 Observer masters and history transfers plan with the same two functions. ``zab/sync_plan.py`` makes the decisions.
-
-Invariant: step 3 does not yield. A transaction committed in the middle of it would be neither planned nor queued.
 """
 
 from collections.abc import Sequence
@@ -29,18 +27,8 @@ from trioquorum.peer.learner_master import JoinedLearner, LearnerPort
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage.database import Database
 from trioquorum.wire.quorum import PACKET_BYTES
-from trioquorum.zab.sync_plan import (
-    DiskRecords,
-    Record,
-    SnapshotReason,
-    SyncPlan,
-    SyncThrottle,
-    SyncView,
-    log_size_usable,
-    plan_snapshot,
-    plan_sync,
-    should_read_log,
-)
+from trioquorum.zab import sync_plan
+from trioquorum.zab.sync_plan import DiskRecords, Record, SnapshotReason, SyncPlan, SyncThrottle, SyncView
 
 BACKLOG_FRACTION_MAX: Final = 1 / 8
 """If a learner's outbox is fuller than this after its history, the backlog is sent from the log instead."""
@@ -121,13 +109,13 @@ async def disk_records(
     Returns ``None`` if the log is not needed, and the reason if it cannot be used.
     """
     await trio.lowlevel.checkpoint()
-    if not should_read_log(learner_zxid, _sync_view(db, settings)):
+    if not sync_plan.should_read_log(learner_zxid, _sync_view(db, settings)):
         return None
     try:
         log_bytes, snapshot_bytes = await db.log_sizes(learner_zxid)
     except StorageError:
         return SnapshotReason.LOG_UNAVAILABLE  # A log file was purged meanwhile.
-    if not log_size_usable(log_bytes, snapshot_bytes, settings.snapshot_size_factor):
+    if not sync_plan.log_size_usable(log_bytes, snapshot_bytes, settings.snapshot_size_factor):
         return SnapshotReason.LOG_TOO_LARGE
     records = await db.read_log(learner_zxid)
     for at in range(0, len(records), TXNS_PER_CHECKPOINT):
@@ -154,10 +142,10 @@ def plan_history(
     view = _sync_view(db, settings)
     if db.last_zxid < learner_zxid == epoch_zxid:
         view = msgspec.structs.replace(view, last_processed=epoch_zxid)  # Even a snapshot must not move it backwards.
-    plan = plan_sync(learner_zxid, view, disk)
+    plan = sync_plan.plan_sync(learner_zxid, view, disk)
     of_memory = max(len(plan.proposals) - len(view.committed), 0)
     if _exceeds_frame_limit(plan.proposals[of_memory:], frame_bytes_max):
-        return plan_snapshot(view, SnapshotReason.FRAME_LIMIT)
+        return sync_plan.plan_snapshot(view, SnapshotReason.FRAME_LIMIT)
     return plan
 
 

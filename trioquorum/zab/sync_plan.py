@@ -5,7 +5,7 @@ A joining learner reports its last logged zxid. The position of that zxid in the
 =====  ==============================================================================================
 DIFF   the learner has a prefix of this history: send the transactions after it
 TRUNC  it has transactions that were never committed: truncate them, then send what it lacks
-SNAP   neither is possible or cheaper, for a ``SnapshotReason``: send the whole tree
+SNAP   the position is unknown, or another ``SnapshotReason`` applies: send the whole tree
 =====  ==============================================================================================
 
 The newest transactions are in memory, in the committed log; older ones are read from the log on disk if that is cheaper
