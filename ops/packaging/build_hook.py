@@ -14,7 +14,6 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -60,12 +59,18 @@ class CompiledWheel(BuildHookInterface[Any]):
     _folder: tempfile.TemporaryDirectory[str] | None = None
 
     def dependencies(self) -> list[str]:
-        """Return the additional build requirements. Fails early if the compiler is missing."""
+        """Return the additional build requirements. Fails early if the compiler is missing.
+
+        Compiled modules need at least the librt that their mypyc requires, but a wheel may not have a higher bound than
+        its source archive (PEP 643). Pinning librt to the project's lower bound makes the installer choose a mypyc that
+        works with it. A build without isolation must install these requirements itself.
+        """
         if not compilation_requested():
             return []
         if (missing := missing_tool()) is not None:
             raise SystemExit(f"{SWITCH}=1, but {missing}")
-        return [*COMPILER, *(needed for needed in self.metadata.core.dependencies if needed.startswith(TYPED))]
+        typed = [needed for needed in self.metadata.core.dependencies if needed.startswith(TYPED)]
+        return [*COMPILER, *(needed.replace("librt>=", "librt==") for needed in typed)]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile in a temporary directory. Editable installs stay pure: extension modules would hide later edits."""
@@ -97,5 +102,3 @@ class CompiledWheel(BuildHookInterface[Any]):
             build_data["force_include"][str(file)] = file.relative_to(folder).as_posix().removeprefix("transports/")
         build_data["pure_python"] = False
         build_data["infer_tag"] = True
-        # The modules fail to import with a librt whose C API is older than the one that they were compiled against.
-        build_data.setdefault("dependencies", []).append(f"librt>={metadata.version('librt')}")

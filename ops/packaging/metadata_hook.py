@@ -1,7 +1,8 @@
 """Hatchling metadata hook: derives the project URLs and the PyPI description from ``repository`` in ``pyproject.toml``.
 
 The README's relative links would lead nowhere on PyPI. They become links into the tagged release; while the project has
-no public address, they are reduced to their text.
+no public address, they are reduced to their text. A reader on PyPI has no checkout, so the README's instructions for a
+checkout are replaced too.
 """
 
 import contextlib
@@ -15,10 +16,18 @@ _TARGET = r"\((?!\w+:)([^)\s]+)\)"
 IMAGE = re.compile(rf"!\[([^\]]*)\]{_TARGET}")
 LINK = re.compile(rf"(?<!!)\[((?:[^\[\]]|\[[^\]]*\])*)\]{_TARGET}")
 CODE_BLOCK = re.compile(r"(^```.*?^```$)", re.DOTALL | re.MULTILINE)
+CHECKOUT_INSTRUCTIONS = re.compile(r"<!-- checkout instructions.*?<!-- end of checkout instructions -->", re.DOTALL)
+PYPI_INSTRUCTIONS = """\
+You need Python 3.11 or newer. Run these commands in a virtual environment:
+
+```sh
+pip install 'trioquorum[testing]'
+trioquorum ensemble  # runs three servers until Ctrl-C, and prints their addresses
+```"""
 
 
 def description(readme: str, repository: str, version: str) -> str:
-    """Return the README without relative links or images."""
+    """Return the README with the instructions for PyPI, and without relative links or images."""
 
     def image(found: re.Match[str]) -> str:
         return f"![{found[1]}]({repository}/raw/v{version}/{found[2]})" if repository else ""
@@ -27,7 +36,7 @@ def description(readme: str, repository: str, version: str) -> str:
         path = f"README.md{found[2]}" if found[2].startswith("#") else found[2]
         return f"[{found[1]}]({repository}/blob/v{version}/{path})" if repository else found[1]
 
-    parts = CODE_BLOCK.split(readme)
+    parts = CODE_BLOCK.split(CHECKOUT_INSTRUCTIONS.sub(PYPI_INSTRUCTIONS, readme))
     parts[::2] = [LINK.sub(link, IMAGE.sub(image, text)) for text in parts[::2]]
     return "".join(parts)
 

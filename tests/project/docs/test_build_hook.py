@@ -12,8 +12,14 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 ROOT = Path(__file__).parents[3]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+
+def lower_bound(name: str) -> str:
+    return dict(each.split(">=") for each in PROJECT["dependencies"])[name]
 
 
 def make_wheel(folder: Path, **settings: str) -> subprocess.CompletedProcess[str]:
@@ -62,6 +68,26 @@ def test_requested_compilation_never_falls_back_to_pure_python(settings, message
         load_hook(ROOT / "ops/packaging/build_hook.py", monkeypatch).CompiledWheel().dependencies()
 
 
+@pytest.mark.realtime
+def test_compiled_wheel_has_the_dependencies_of_the_source_archive(tmp_path, monkeypatch):
+    """PEP 643 forbids additional bounds, so the modules must be compiled for the oldest librt that is allowed."""
+    (tmp_path / "ops/packaging").mkdir(parents=True)
+    (tmp_path / "ops/packaging/compiling.py").touch()  # Compiling takes minutes, and does not affect the metadata.
+    monkeypatch.setenv("TRIOQUORUM_COMPILE", "1")
+    module = load_hook(ROOT / "ops/packaging/build_hook.py", monkeypatch)
+    monkeypatch.setattr(module, "missing_tool", lambda: None)
+    hook, build_data = module.CompiledWheel(), {"dependencies": []}
+    hook.root, hook.app = tmp_path, types.SimpleNamespace(display_info=print)
+    hook.metadata = types.SimpleNamespace(core=types.SimpleNamespace(dependencies=PROJECT["dependencies"]))
+    hook._compile(tmp_path / "copy", build_data)
+    assert build_data["dependencies"] == []
+    assert f"librt=={lower_bound('librt')}" in hook.dependencies()
+
+
+def test_h11_bound_excludes_cve_2025_43859():
+    assert Version(lower_bound("h11")) >= Version("0.16")
+
+
 REPOSITORY = "https://example.invalid/owner/name"
 
 
@@ -79,6 +105,14 @@ def test_description_has_no_relative_link(repository, monkeypatch):
         files = re.findall(rf"{repository}/(?:blob|raw)/v1\.2\.3/([^)#]+)", text)
         assert "LICENSE" in files
         assert [file for file in files if not (ROOT / file).exists()] == []
+
+
+@pytest.mark.parametrize("repository", ["", REPOSITORY])
+def test_description_installs_from_pypi(repository, monkeypatch):
+    readme = (ROOT / "README.md").read_text()
+    text = load_hook(ROOT / "ops/packaging/metadata_hook.py", monkeypatch).description(readme, repository, "1.2.3")
+    assert re.findall(r"^pip install .*", text, re.MULTILINE) == ["pip install 'trioquorum[testing]'"]
+    assert "PyPI" not in text
 
 
 def test_description_rewrites_images_and_anchors_but_not_code(monkeypatch):
@@ -111,9 +145,8 @@ def test_default_wheel_is_pure_and_has_compile_hint(tmp_path):
 
 
 def test_dependencies_have_no_upper_bounds():
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [each for name, extra in project["optional-dependencies"].items() if name != "dev" for each in extra]
-    assert [each for each in project["dependencies"] + extras if re.search("<|==|~=", each)] == []
+    extras = [each for name, extra in PROJECT["optional-dependencies"].items() if name != "dev" for each in extra]
+    assert [each for each in PROJECT["dependencies"] + extras if re.search("<|==|~=", each)] == []
 
 
 @pytest.mark.realtime

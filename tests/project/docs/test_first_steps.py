@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.launcher import free_ports
+from tests.kit.launcher import free_ports, wait_until
 from tests.project.docs.pages import ROOT, all_blocks, blocks, steps
 from tests.project.docs.user import User, assert_shown, expect
 
@@ -22,37 +22,68 @@ TUTORIAL = "ops/docs/tutorial.md"
 TUTORIAL_HOSTS = "127.0.0.1:2181,127.0.0.1:2182,127.0.0.1:2183"
 
 
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory):
-    """Run the tutorial's installation in a copy of the tracked files, and return the environment's ``bin``."""
+def check_out(tmp_path_factory):
+    """Return a user who works in a new copy of the tracked files."""
     checkout, commands = tmp_path_factory.mktemp("checkout"), tmp_path_factory.mktemp("bin")
     copy = 'git ls-files -z | tar --create --null --files-from=- --ignore-failed-read | tar --extract --directory "$0"'
     subprocess.run(["sh", "-c", copy, checkout], cwd=ROOT, check=True)
     (commands / "python3").symlink_to(Path(sys.executable).resolve())
-    User(checkout, commands).run(blocks(TUTORIAL, "sh")[0])
-    return checkout / ".venv/bin"
+    return User(checkout, commands)
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory):
+    """Run the tutorial's installation in a new checkout, and return the environment's ``bin``."""
+    user = check_out(tmp_path_factory)
+    user.run(blocks(TUTORIAL, "sh")[0])
+    return user.directory / ".venv/bin"
+
+
+def read_until_serving(ensemble):
+    """Return the output of ``trioquorum ensemble`` up to the end of its instructions."""
+    output = ""
+    for line in ensemble.stdout:
+        output += line
+        if "Ctrl-C" in line:
+            break
+    assert "http://" in output, output
+    return output
+
+
+def follow_demo(user):
+    """Run ``ops/demo``, type the commands that it suggests in another terminal, and stop it."""
+    with user.start("ops/demo 2>&1") as demo:
+        output = read_until_serving(demo)
+        activate, status = (re.search(pattern, output)[1] for pattern in (r"run: (.*)", r"state +(.*)"))
+        assert "quorum: yes" in user.run(f"cd /; {activate}; {status}")
+    assert not Path(re.search(r"data and logs are in (.*)", output)[1]).exists()
+
+
+@pytest.mark.nightly
+def test_demo_installs_only_the_product_into_a_new_checkout(tmp_path_factory):
+    user = check_out(tmp_path_factory)
+    follow_demo(user)
+    assert not {"pytest", "mypy"} & set(user.run("build/demo/bin/pip list").split())
 
 
 def test_readme(installed, tmp_path):
+    scripts, install, tests, run_tests, service = (text for _, text in all_blocks(README))
+    assert [line.partition("  #")[0] for line in scripts.splitlines()] == ["ops/demo", "ops/test"]
+    assert install in blocks(TUTORIAL, "sh")[0].splitlines(keepends=True)
+    follow_demo(User(installed.parents[1]))
+
     user = User(tmp_path, installed)
-    start, own_tests, tests, run_tests, service = (text for _, text in all_blocks(README))
-    assert own_tests == "ops/test\n"
-    install, ensemble = (line.partition("  #")[0] for line in start.splitlines())
-    assert install in blocks(TUTORIAL, "sh")[0].splitlines()
-
-    with user.start(f"{ensemble} --base-port 0") as process:
-        assert any("http://" in line for line in process.stdout)
-    assert process.returncode == 0
-
     assert user.save(tests) == "test_config.py"
     assert "2 passed" in user.run(run_tests)
 
     members = [f"127.0.0.1:{port}" for port in free_ports(3)]
     user.save(re.sub(r"members = .*", f"members = {members}", service))
     with ExitStack() as stack:
-        outputs = [stack.enter_context(user.start(f"python service.py {me}")).stdout for me in members]
+        outputs = [stack.enter_context(user.start(f"python service.py {me} 2>>errors")).stdout for me in members]
         (leader,), _, _ = select.select(outputs, [], [], 120)
         assert leader.readline().startswith(f"{members[outputs.index(leader)]} leads with fencing token")
+        wait_until("no instance is still importing modules", lambda: len(list(tmp_path.glob("data-*"))) == 3, 120)
+    assert "Traceback" not in (tmp_path / "errors").read_text()
 
 
 def next_token(worker):
@@ -73,14 +104,9 @@ def start_ensemble(user, stack, transcript):
     """Start the tutorial's ensemble on free ports, and compare its output; return its process and connect string."""
     ((command, shown),) = steps(transcript)
     ensemble = stack.enter_context(user.start(f"{command} --base-port 0 2>&1"))
-    output = ""
-    for line in ensemble.stdout:
-        output += line
-        if "Ctrl-C" in line:
-            break
+    output = read_until_serving(ensemble)
     hosts = re.search(r"Clients connect to (\S+)", output)[1]
     assert_shown(output.replace(hosts, TUTORIAL_HOSTS), shown)
-    assert "http://" in output
     return ensemble, hosts
 
 
@@ -93,6 +119,8 @@ def test_tutorial(installed, tmp_path):
 
         assert user.save(next(page).replace(TUTORIAL_HOSTS, hosts)) == "watch.py"
         ((watch, before),) = steps(next(page))
+        with user.start(watch) as interrupted:
+            expect(interrupted, before)
         with user.start(watch) as watcher:
             expect(watcher, before)
             user.replay(next(page))

@@ -66,14 +66,16 @@ class User:
 
     @contextmanager
     def start(self, command):
-        """Run a command in another terminal, and stop it with Ctrl-C."""
+        """Run a command in another terminal. If it is still running after the block, Ctrl-C must stop it cleanly."""
         words = ["bash", "-c", f"exec {command}"]
         with subprocess.Popen(words, cwd=self.directory, env=self.env, stdout=subprocess.PIPE, text=True) as process:
             try:
                 yield process
             finally:
+                was_running = process.poll() is None
                 process.send_signal(signal.SIGINT)
                 process.communicate(timeout=60)
+        assert not was_running or process.returncode == 0, f"Ctrl-C ended {command} with code {process.returncode}"
 
     def save(self, program):
         (self.directory / file_name(program)).write_text(program, "utf-8")
