@@ -86,6 +86,7 @@ def test_every_page_of_this_file_has_a_test():
 @pytest.mark.parametrize(
     ("page", "programs"),
     [
+        ("ops/docs/index.md", ["hello.py"]),
         ("ops/docs/client.md", ["basics.py", "sale.py"]),
         ("ops/docs/async.md", ["async_lock.py"]),
         ("ops/docs/errors.md", ["retry.py"]),
