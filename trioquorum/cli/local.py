@@ -6,6 +6,9 @@ running for the duration of a command, such as a test suite in any language.
 ``run`` forks the servers and then becomes its command, so signals, the exit status and file descriptors need no
 forwarding. A wrapper could not forward SIGINT correctly, because a terminal has already sent it to both processes and a
 job runner has not. The command is a child process only on Windows, and when another program calls the Typer ``app``.
+
+``run`` passes on the environment as Python presents it. In the C locale, such as under ``LANG=C``, Python adds
+``LC_CTYPE=C.UTF-8`` at startup (PEP 538), and the command inherits it. ``PYTHONCOERCECLOCALE=0`` prevents that.
 """
 
 import os
