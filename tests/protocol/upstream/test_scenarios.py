@@ -411,10 +411,10 @@ ROWS: dict[int, Row] = {
     ),
     63: row(
         "a peer without a quorum serves reads to who asks for that, refuses writes, and gives its clients back",
-        "simulator/test_liveness.py::test_read_only_mode_serves_reads_and_watches_but_not_writes",
-        "simulator/test_liveness.py::test_read_only_peer_rejects_read_write_client",
-        "simulator/test_liveness.py::test_read_only_client_moves_to_read_write_server",
-        "simulator/test_liveness.py::test_global_session_waits_for_quorum",
+        "protocol/ensembles/test_read_only.py::test_read_only_mode_serves_reads_and_watches_but_not_writes",
+        "protocol/ensembles/test_read_only.py::test_read_only_peer_rejects_read_write_client",
+        "protocol/ensembles/test_read_only.py::test_read_only_client_moves_to_read_write_server",
+        "protocol/ensembles/test_read_only.py::test_global_session_waits_for_quorum",
     ),
 }
 
