@@ -42,9 +42,9 @@ def members(
 class World:
     """Election machines by peer id; ``wire`` holds the messages in flight, oldest first."""
 
-    def __init__(self, config: QuorumConfig, resend_ms_min: int = 200) -> None:
+    def __init__(self, config: QuorumConfig, resend_ms_min: int = 200, resend_ms_max: int = 60_000) -> None:
         self.config = config
-        self._resend_ms_min = resend_ms_min
+        self._resend_ms = {"resend_ms_min": resend_ms_min, "resend_ms_max": resend_ms_max}
         self.zxids = dict.fromkeys(config.members, 0)
         self.epochs = dict.fromkeys(config.members, 0)
         self.machines: dict[int, Election] = {}
@@ -57,7 +57,7 @@ class World:
     def look(self, sid: int, *, strict: bool = False) -> None:
         """Start an election on peer ``sid``, starting the peer first if necessary."""
         if sid not in self.machines:
-            self.machines[sid] = Election(sid, self.config, resend_ms_min=self._resend_ms_min)
+            self.machines[sid] = Election(sid, self.config, **self._resend_ms)
             # Links come up, and begin with the present votes.
             for other, machine in sorted(self.machines.items()):
                 if other != sid:

@@ -13,6 +13,8 @@ import pytest
 from tests.zab.election_world import World, members
 from trioquorum.wire.election import PeerState
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.resend_backoff import ROUND_MS_MIN
+from trioquorum.zab.votes import ConnectAll, SendAgain, SendAll
 
 LIMIT_MS = 10_000
 
@@ -59,3 +61,50 @@ def test_a_quorum_follows_one_leader_at_the_first_attempt(voters, running, delay
         assert len(leaders) == 1, f"seed {seed}: {world.done}"
         electors = [sid for sid, done in world.done.items() if done.vote.leader == leaders[0]]
         assert world.config.contains_quorum(electors), f"seed {seed}: {world.done}"
+
+
+@pytest.mark.parametrize("cap_ms", [50, 200, 300, 500, 999])
+@pytest.mark.parametrize("delay_ms", [1, 75, 150, 300])
+@pytest.mark.parametrize(("voters", "running"), [(3, 2), (5, 3)])
+def test_a_low_resend_cap_does_not_prevent_an_election(voters, running, delay_ms, cap_ms):
+    for seed in range(3):
+        rng = random.Random(seed)
+        sids = rng.sample(range(1, voters + 1), running)
+        delays_ms = {frozenset(pair): delay_ms for pair in itertools.combinations(sids, 2)}
+        world = World(QuorumConfig(members(range(1, voters + 1))), min(200, cap_ms), cap_ms)
+        elect(world, {sid: rng.uniform(0, 1500) for sid in sids}, delays_ms)
+        assert {sid: done.vote.leader for sid, done in world.done.items()} == dict.fromkeys(sids, max(sids)), seed
+
+
+def voter_without_a_quorum(cap_ms):
+    """Return a world in which voter 1 receives the votes of only one other voter, and is at its longest timeout."""
+    world = World(QuorumConfig(members(range(1, 6))), resend_ms_max=cap_ms)
+    world.look(1)
+    world.look(2)
+    for _ in range(51):
+        world.deliver_all()
+        world.timer_ends(1)
+    world.deliver_all()
+    return world
+
+
+@pytest.mark.parametrize("cap_ms", [200, 300, 999, 1000, 1500])
+@pytest.mark.parametrize("queue_idle", [True, False])
+def test_votes_are_resent_within_the_cap_but_rounds_are_not_shortened(cap_ms, queue_idle):
+    world = voter_without_a_quorum(cap_ms)
+    machine = world.machines[1]
+    world.look(2)  # Voter 1 joins this newer round, which restarts its timeout.
+    for _ in range(2):
+        world.deliver_all()
+        round_number, elapsed_ms, link_checks = machine.round, 0, 0
+        while machine.round == round_number and elapsed_ms < LIMIT_MS:
+            assert 0 < world.timers[1].ms <= cap_ms
+            elapsed_ms += world.timers[1].ms
+            world.effects.clear()
+            world.timer_ends(1, queue_idle=queue_idle)
+            kinds = [type(effect) for _, effect in world.effects]
+            assert {SendAll, SendAgain}.intersection(kinds) if queue_idle else ConnectAll in kinds
+            link_checks += kinds.count(SendAgain)
+        assert elapsed_ms == max(cap_ms, ROUND_MS_MIN)
+        # Each SendAgain counts towards replacing a silent link, which a distant voter must have time to answer.
+        assert link_checks == queue_idle

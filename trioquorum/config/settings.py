@@ -187,7 +187,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The initial interval for resending votes; it doubles each time."""
 
     election_resend_ms_max: int = 60_000
-    """The maximum interval for resending votes. Below 1000, distant voters may never finish an election."""
+    """The maximum interval for resending votes."""
 
     connect_timeout_ms: int = 5000
     """The timeout of one connection attempt to another peer."""

@@ -22,6 +22,7 @@ from trioquorum.zab import votes as effects
 from trioquorum.zab.election import Election
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.resend_backoff import ROUND_MS_MIN
 from trioquorum.zab.votes import Vote
 
 FAIR_TICKS_MAX = 12
@@ -153,7 +154,8 @@ class ElectionModel(Model):
         return self.proposed if self.bounds.pending and sid in self.bounds.pending[1] else self.config
 
     def new_machine(self, sid, kind=Election):
-        return kind(sid, self.config, self.last_seen(sid), resend_ms_max=200)
+        # A constant timeout keeps the backoff out of the state, and lets every expiry abandon a round.
+        return kind(sid, self.config, self.last_seen(sid), resend_ms_min=ROUND_MS_MIN, resend_ms_max=ROUND_MS_MIN)
 
     def outranks(self, sid, leader):
         """Return whether voter ``sid`` began the election with a better history than ``leader`` has now."""
