@@ -11,8 +11,9 @@ from tests.admin.secured import TOKEN, create_in_session, login_protocols, secur
 from trioquorum.admin import access
 from trioquorum.admin.event_broadcaster import anonymize
 from trioquorum.admin.feed import EVENT_KINDS, Clients, EventFrame
-from trioquorum.admin.http import CommandFailed, Head
+from trioquorum.admin.http import Head
 from trioquorum.admin.identities import NO_KERBEROS, Authenticator
+from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.signature import SASL_HEADER, sign
 from trioquorum.client import connect_tcp
 from trioquorum.config import standalone

@@ -12,8 +12,9 @@ from anyio.abc import ByteStream
 from trio_websocket import WebSocketConnection
 
 from trioquorum.admin import websockets
-from trioquorum.admin.http import CommandFailed, Head
+from trioquorum.admin.http import Head
 from trioquorum.admin.identities import Authenticator
+from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.framing import FrameSplitter

@@ -189,14 +189,6 @@ class Refused(Exception):
         self.headers = headers
 
 
-class CommandFailed(Exception):
-    """A failed admin command, with the HTTP status and error message of its response."""
-
-    def __init__(self, status: int, reason: str) -> None:
-        super().__init__(reason)
-        self.status = status
-
-
 class Head(msgspec.Struct, frozen=True, kw_only=True):
     """An HTTP request. ``path`` is percent-decoded and excludes ``query``; header names are in lower case.
 

@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from trioquorum.admin.access import subprotocols
-from trioquorum.admin.http import CommandFailed, Head
+from trioquorum.admin.http import Head
+from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.signature import SASL_HEADER, verify
 from trioquorum.config import ServerConfig
 from trioquorum.peer.context import Surroundings

@@ -17,9 +17,10 @@ from trio_websocket import WebSocketConnection
 
 from trioquorum.admin import websockets
 from trioquorum.admin.client_bridge import AdminTransport, open_stream
-from trioquorum.admin.http import CommandFailed, Head
+from trioquorum.admin.http import Head
 from trioquorum.admin.identities import Authenticator
 from trioquorum.admin.port import Endpoint
+from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.admin.state import ObservedPeer
 from trioquorum.bulk import operations

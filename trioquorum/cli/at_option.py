@@ -8,8 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.connection import build_command
 from trioquorum.cli.shared import WHEN
+from trioquorum.cli.signatures import build_command
 
 At = Annotated[
     str | None,

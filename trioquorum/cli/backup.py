@@ -8,7 +8,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.connection import ENSEMBLE_VARIABLE, HOSTS_VARIABLE, INHERIT_OPTIONS, ConnectionOptions
+from trioquorum.cli.connection import ENSEMBLE_VARIABLE, HOSTS_VARIABLE, ConnectionOptions
 from trioquorum.cli.shared import (
     DryRun,
     JsonOption,
@@ -19,6 +19,7 @@ from trioquorum.cli.shared import (
     progress,
     reporting_errors,
 )
+from trioquorum.cli.signatures import INHERIT_OPTIONS
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.security import link_settings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg

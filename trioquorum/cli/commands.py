@@ -18,13 +18,14 @@ Function = Callable[..., Any]
 
 
 def _with_options(work: Function) -> Function:
-    from trioquorum.cli.connection import with_connection
+    from trioquorum.cli.signatures import with_connection
 
     return with_connection(work)
 
 
 def _with_admin_options(work: Function) -> Function:
-    from trioquorum.cli.connection import ADMIN_ONLY, with_connection
+    from trioquorum.cli.connection import ADMIN_ONLY
+    from trioquorum.cli.signatures import with_connection
 
     return with_connection(work, without=ADMIN_ONLY)
 

@@ -1,17 +1,14 @@
-"""The options by which every command names an ensemble, and the helpers that add them to a command.
+"""The options by which every command names an ensemble.
 
 ``--admin`` and the ensemble's name are two targets. A command that uses both verifies that they are one ensemble,
 whether the name comes from an option or from the environment. The environment's chroot is never dropped silently.
 """
 
-import inspect
 import os
 import ssl
-from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager
-from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Self
+from typing import TYPE_CHECKING, Annotated, Final, Self
 
 import msgspec
 import trio
@@ -331,50 +328,6 @@ def _is_file(text: str) -> bool:
 
 def _join_addresses(addresses: list[Address]) -> str:
     return ",".join(dict.fromkeys(str(each).partition("://")[2] for each in addresses))
-
-
-CONNECTION_PARAMETERS: Final = inspect.signature(ConnectionOptions).parameters
-
-INHERIT_OPTIONS: Final[ContextVar[Callable[[ConnectionOptions], ConnectionOptions]]] = ContextVar(
-    "inherit_options", default=lambda options: options
-)
-"""The function that completes a command's connection options. The prompt sets it, to pass on its own options."""
-
-
-def take_connection_options(given: dict[str, Any]) -> ConnectionOptions:
-    """Remove the connection options from the parsed arguments ``given``, and return them."""
-    options = ConnectionOptions(**{name: given.pop(name) for name in CONNECTION_PARAMETERS if name in given})
-    return INHERIT_OPTIONS.get()(options)
-
-
-def with_connection(work: Callable[..., None], without: Collection[str] = ()) -> Callable[..., None]:
-    """Make a command from ``work``, whose first parameter receives the connection options."""
-
-    def run(**given: Any) -> None:
-        work(take_connection_options(given), **given)
-
-    added = [each for name, each in CONNECTION_PARAMETERS.items() if name not in without]
-    return build_command(work, run, command_signature(work, *added))
-
-
-def command_signature(work: Callable[..., object], *more: inspect.Parameter) -> inspect.Signature:
-    """Return the signature of ``work`` without its first parameter, extended by the options in ``more``."""
-    _, *own = inspect.signature(work, eval_str=True).parameters.values()
-    return inspect.Signature([each.replace(kind=inspect.Parameter.KEYWORD_ONLY) for each in (*own, *more)])
-
-
-def build_command(
-    work: Callable[..., object], run: Callable[..., None], signature: inspect.Signature
-) -> Callable[..., None]:
-    """Wrap ``run`` as a Typer command with the name and help text of ``work`` and the given signature."""
-
-    def command(**given: Any) -> None:
-        run(**given)
-
-    command.__name__, command.__doc__ = getattr(work, "__name__", "").strip("_"), work.__doc__
-    command.__signature__ = signature  # type: ignore[attr-defined]
-    command.__annotations__ = {name: each.annotation for name, each in signature.parameters.items()}
-    return command
 
 
 class NoAdminPort(ConnectFailed):

@@ -19,8 +19,9 @@ import trio
 import typer
 
 from trioquorum.cli import znodes
-from trioquorum.cli.connection import ConnectionOptions, NoAdminPort, admin_port_advice, take_connection_options
+from trioquorum.cli.connection import ConnectionOptions, NoAdminPort, admin_port_advice
 from trioquorum.cli.shared import WHEN, counted, print_json
+from trioquorum.cli.signatures import take_connection_options
 from trioquorum.client import Client
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.walk import call_for_each

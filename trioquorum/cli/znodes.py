@@ -27,14 +27,9 @@ import typer
 
 from trioquorum.bulk.preflight import OperationRefused, check_deletion, check_parents
 from trioquorum.bulk.undo import TargetZnode
-from trioquorum.cli.connection import (
-    CONNECTION_PARAMETERS,
-    ConnectionOptions,
-    build_command,
-    command_signature,
-    take_connection_options,
-)
+from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.shared import DryRun, counted, print_json, reporting_errors
+from trioquorum.cli.signatures import CONNECTION_PARAMETERS, build_command, command_signature, take_connection_options
 from trioquorum.client import Client, connect_tcp
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
