@@ -4,13 +4,12 @@
 not block the event loop: each yields pieces of text, and an empty piece is a yield point. Programs parse the output, so
 its format is ZooKeeper's.
 
-``server/connection.py`` calls ``answer`` for a client port, and ``admin/commands.py`` for the admin port. ``metrics``
-is the single source of the values in ``mntr``, ``/metrics`` and ``/commands/monitor``.
+``server/connection.py`` calls ``answer`` for a client port, and ``admin/commands.py`` for the admin port.
 """
 
 import getpass
 import platform
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -23,18 +22,16 @@ from trioquorum.metrics import flatten
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
-from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
-from trioquorum.portable import open_files_max, user_id
-from trioquorum.process.build import BUILD, build_date
-from trioquorum.process.output import AUDIT, DROPPED_LINES, LOG
+from trioquorum.pipeline.stats import Traffic, total
+from trioquorum.portable import user_id
 from trioquorum.process.printable import printable
+from trioquorum.server import metric_values
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.locality import is_local
-from trioquorum.storage.database import Database
-from trioquorum.tree.data_tree import DataTree
+from trioquorum.server.op_names import ABBREVIATIONS
 from trioquorum.tree.paths import UNSHARDED_PATHS_MAX
 from trioquorum.tree.watches import Watcher
-from trioquorum.wire.records import WRITES, Op
+from trioquorum.wire.records import WRITES
 from trioquorum.wire.zxid import hexadecimal
 from trioquorum.zab.reconfig import SID_MAX
 
@@ -65,102 +62,12 @@ def refusal(settings: Settings, word: str, ip: str) -> str:
     return NOT_ALLOWED.format(word) + (WHITELIST_HINT if is_default else "")
 
 
-# Request counts by type, and latency quantiles, under ZooKeeper's metric names.
-
-_OPS_BY_NAME: Final[Mapping[str, tuple[Op, ...]]] = {
-    "add_watch": (Op.ADD_WATCH,),
-    "check": (Op.CHECK,),
-    "check_watches": (Op.CHECK_WATCHES,),
-    "close_session": (Op.CLOSE_SESSION,),
-    "create": (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL),
-    "delete": (Op.DELETE,),
-    "exists": (Op.EXISTS,),
-    "get_acl": (Op.GET_ACL,),
-    "get_all_children_number": (Op.GET_ALL_CHILDREN_NUMBER,),
-    "get_children": (Op.GET_CHILDREN, Op.GET_CHILDREN2),
-    "get_data": (Op.GET_DATA,),
-    "get_ephemerals": (Op.GET_EPHEMERALS,),
-    "multi": (Op.MULTI,),
-    "multi_read": (Op.MULTI_READ,),
-    "ping": (Op.PING,),
-    "reconfig": (Op.RECONFIG,),
-    "remove_watches": (Op.REMOVE_WATCHES,),
-    "set_acl": (Op.SET_ACL,),
-    "set_data": (Op.SET_DATA,),
-    "set_watches": (Op.SET_WATCHES, Op.SET_WATCHES2),
-    "sync": (Op.SYNC,),
-    "who_am_i": (Op.WHO_AM_I,),
-}
-_QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
-
-
-def operations(stats: ServerStats) -> dict[str, object]:
-    """Return the ``op_count_*`` metrics: requests of this peer's clients, including those forwarded to the leader."""
-    counts = {name: sum(stats.ops[op & OPS_MASK] for op in ops) for name, ops in _OPS_BY_NAME.items()}
-    counts["create_session"] = stats.session_requests - stats.session_renewals
-    counts["total"] = sum(counts.values())
-    return {f"op_count_{name}": count for name, count in counts.items()}
-
-
-def quantiles(stats: ServerStats, traffic: Traffic) -> dict[str, object]:
-    """Return quantiles of recent read, write and quorum latencies. Reads answered immediately count as 0 ms."""
-    waited = traffic.reads.count
-    at_once = traffic.at_once / (traffic.at_once + waited) if waited else 1.0
-    return (
-        _quantile_metrics("readlatency", stats.recent_reads, at_once)
-        | _quantile_metrics("updatelatency", stats.recent_updates)
-        | _quantile_metrics("quorum_ack_latency", stats.recent_quorum_acks)
-    )
-
-
-def _quantile_metrics(name: str, recent: Sequence[float], at_once: float = 0.0) -> dict[str, object]:
-    """Return the quantile metrics of ``recent``. ``at_once`` is the fraction of all samples that are 0."""
-    found = sorted(recent)
-    values: dict[str, object] = {}
-    for label, share in _QUANTILES.items():
-        rest = (share - at_once) / (1 - at_once) if at_once < 1 else -1.0
-        values[f"{label}_{name}"] = (
-            round(found[min(int(rest * len(found)), len(found) - 1)], 3) if found and rest > 0 else 0
-        )
-    return values
-
-
-VERSION: Final = f"3.9.0-trioquorum-{BUILD.replace('+', '-')}, built on {build_date()}"
-"""Programs parse this string: letters, digits, dots and dashes, then a date."""
-
-CONNECTIONS_PER_SLICE: Final = 500
-"""The number of connections summed between two yield points."""
-
-_OPEN_FILES: Final = "/proc/self/fd"
-_PEER_STATES: Final = {
-    "leader": "leading - broadcast",
-    "follower": "following - broadcast",
-    "observer": "observing - broadcast",
-    "read-only": "looking - election",
-}
-
-
-def all_traffic(shared: ClientSide) -> Generator[str, None, Traffic]:
-    """Sum the traffic of open and closed connections, with yield points. One that closes meanwhile is included."""
-    found, clients = total([shared.stats.gone]), shared.clients()
-    for index, client in enumerate(clients, 1):
-        found.add(client.traffic)
-        if not index % CONNECTIONS_PER_SLICE:
-            yield ""
-    return found
-
-
-def node_count(tree: DataTree) -> int:
-    """Return the znode count as ZooKeeper reports it, with the root counted twice."""
-    return len(tree.nodes) + 1
-
-
 # -- srvr, stat --------------------------------------------------------------------------------------------------------
 
 
 def server(shared: ClientSide, service: Service) -> Iterator[str]:
     """``srvr``: the version and summary statistics."""
-    traffic = yield from all_traffic(shared)
+    traffic = yield from metric_values.all_traffic(shared)
     yield _version(service) + _state(shared, service, traffic)
 
 
@@ -170,7 +77,7 @@ def statistics(shared: ClientSide, service: Service, *, list_clients: bool) -> I
     if list_clients:
         for client in shared.clients():
             yield f"{brief(client)})\n"
-    traffic = yield from all_traffic(shared)
+    traffic = yield from metric_values.all_traffic(shared)
     yield f"\n{_state(shared, service, traffic)}"
 
 
@@ -183,7 +90,7 @@ def brief(client: ClientState) -> str:
 
 
 def _version(service: Service) -> str:
-    text = f"Zookeeper version: {VERSION}\n"
+    text = f"Zookeeper version: {metric_values.VERSION}\n"
     return text + "READ-ONLY mode; serving only read-only clients\n" if service.read_only else text
 
 
@@ -197,7 +104,7 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
         f"Outstanding: {service.in_flight.requests}",
         f"Zxid: {service.tree.last_zxid:#x}",
         f"Mode: {service.mode}",
-        f"Node count: {node_count(service.tree)}",
+        f"Node count: {metric_values.node_count(service.tree)}",
     ]
     if service.mode == "leader":
         sizes = (stats.proposal_bytes_last, stats.proposal_bytes_min, stats.proposal_bytes_max)
@@ -210,140 +117,8 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
 
 def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
     """``mntr``: the metrics of a serving peer under ZooKeeper's names. Only measured values are included."""
-    found = yield from metrics(shared, service, service.db)
+    found = yield from metric_values.metrics(shared, service, service.db)
     yield "".join(f"zk_{name}\t{value}\n" for name, value in flatten(found).items())
-
-
-def metrics(
-    shared: ClientSide, service: Service | None, db: Database | None
-) -> Generator[str, None, dict[str, object]]:
-    """Collect the metrics under ZooKeeper's names, with yield points. ``flatten`` expands the summaries.
-
-    Many metrics, such as free disk space and the election count, also apply to a peer that is not serving. Such a peer
-    has no ``service``, and no ``db`` until its data is loaded.
-    """
-    traffic = yield from all_traffic(shared)
-    found: dict[str, object] = {"version": VERSION}
-    if service is not None:
-        found |= _states(service) | _gauges(shared, service)
-    found |= _process(shared, traffic) | _counters(shared) | _summaries(shared, traffic)
-    if db is not None:
-        found |= _disk(db)
-    return found | operations(shared.stats) | quantiles(shared.stats, traffic)
-
-
-def _states(service: Service) -> dict[str, object]:
-    states: dict[str, object] = {"server_state": service.mode}
-    return states | ({"peer_state": _PEER_STATES[service.mode]} if service.mode in _PEER_STATES else {})
-
-
-def _gauges(shared: ClientSide, service: Service) -> dict[str, object]:
-    tree, leader_since = service.tree, shared.metrics.leader_since
-    values: dict[str, object] = {
-        "outstanding_requests": service.in_flight.requests,
-        "znode_count": node_count(tree),
-        "watch_count": tree.watches.count,
-        "ephemerals_count": sum(map(len, tree.ephemerals.values())),
-        "approximate_data_size": tree.data_bytes,
-        "ttl_node_created_count": tree.ttls_created,
-        "ttl_node_deleted_count": tree.ttls_deleted,
-        "global_sessions": len(tree.sessions),
-        "local_sessions": 0 if service.local is None else len(service.local),
-        "last_zxid": tree.last_zxid,  # decimal: exporters reject non-numeric values
-    }
-    if service.mode in ("leader", "follower", "observer"):
-        values["quorum_size"] = len(shared.membership().voters)
-    if leader_since is not None:
-        values["leader_uptime"] = shared.metrics.ms_since(leader_since)
-    return values | service.monitor()
-
-
-def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
-    latency = traffic.latency
-    values: dict[str, object] = {
-        "avg_latency": latency.average,
-        "max_latency": int(latency.max),
-        "min_latency": int(latency.min),
-        "packets_received": traffic.received,
-        "packets_sent": traffic.sent,
-        "num_alive_connections": len(shared.clients()),
-        "uptime": shared.metrics.ms_since(shared.metrics.started),
-        "slow_link_ms": max(shared.stats.slow_links.values(), default=0),
-        "connection_drop_probability": shared.admission.throttle.drop,
-        "disk_free_bytes": shared.disk_space.free_bytes,
-        "disk_nearly_full": int(shared.disk_space.nearly_full),
-        "memory_used_bytes": shared.stats.memory_used_bytes,
-        "memory_limit_bytes": shared.stats.memory_limit_bytes,
-        "memory_nearly_full": int(shared.stats.memory_nearly_full),
-        "log_lines_dropped": DROPPED_LINES[LOG],
-        "audit_records_dropped": DROPPED_LINES[AUDIT],
-        "standstill_ms": shared.stats.standstill_ms,
-        "unreached_voters": len(shared.stats.unreached),
-    }
-    return values | _files()
-
-
-def _files() -> dict[str, object]:
-    limits: dict[str, object] = {"max_file_descriptor_count": open_files_max() or -1}
-    try:
-        # Newer kernels report the count as the directory's size. A listing includes its own descriptor.
-        files = Path(_OPEN_FILES).stat().st_size or len(tuple(Path(_OPEN_FILES).iterdir())) - 1
-    except OSError:
-        return limits
-    return {"open_file_descriptor_count": files} | limits
-
-
-def _counters(shared: ClientSide) -> dict[str, object]:
-    stats = shared.stats
-    return {
-        "connection_request_count": stats.session_requests,
-        "connection_revalidate_count": stats.session_renewals,
-        "revalidate_count": stats.revalidations,
-        "connection_rejected": stats.connections_refused,
-        "connection_drop_count": stats.connections_dropped,
-        "sessionless_connections_expired": stats.sessionless_dropped,
-        "bytes_received_count": stats.bytes_received,
-        "large_requests_rejected": stats.large_requests_rejected,
-        "stale_requests": stats.stale_requests,
-        "stale_requests_dropped": stats.stale_requests_dropped,
-        "throttled_ops": stats.throttled_ops,
-        "request_throttle_wait_count": stats.throttle_waits,
-        "frames_refused": stats.frames_refused,
-        "auth_failed_count": stats.handshakes_failed,
-        "unsuccessful_handshake": stats.handshakes_failed,
-        "writes_refused": stats.writes_refused,
-        "connection_token_deficit": shared.admission.throttle.deficit,
-        "proposal_count": stats.proposals,
-        "commit_count": stats.commits,
-        "snapshot_rate_limited_count": stats.snapshots_rate_limited,
-        "snapshot_error_count": stats.snapshot_errors,
-        "restore_rate_limited_count": stats.restores_rate_limited,
-        "restore_error_count": stats.restore_errors,
-        "learner_proposal_received_count": stats.learner_proposals,
-        "learner_commit_received_count": stats.learner_commits,
-        "request_commit_queued": stats.commits + stats.learner_commits,
-    }
-
-
-def _summaries(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
-    return shared.metrics.values() | {
-        "readlatency": traffic.read_latency,
-        "updatelatency": traffic.updates,
-        "write_commitproc_time_ms": traffic.updates,  # a write waits only for its commit
-        "quorum_ack_latency": shared.stats.quorum_acks,
-        "ack_latency": dict(sorted(shared.stats.acks.by_peer.items())),
-    }
-
-
-def _disk(db: Database) -> dict[str, object]:
-    log = db.log
-    return {
-        "sync_processor_request_queued": log.appended,
-        "pending_flush_ms": log.pending_ms,
-        "fsynctime": log.flushes,
-        "sync_processor_queue_flush_time_ms": log.flushes,
-        "sync_processor_batch_size": log.batches,
-    }
 
 
 # -- conf, dirs, envi, hash --------------------------------------------------------------------------------------------
@@ -442,7 +217,7 @@ def environment(shared: ClientSide) -> str:
     admin_port = "".join(f"{name}={value}\n" for name, value in shared.admin_port.items())
     return f"Environment:\n{admin_port}" + _lines(
         {
-            "zookeeper.version": lambda: VERSION,
+            "zookeeper.version": lambda: metric_values.VERSION,
             "host.name": lambda: system.node,
             "python.version": platform.python_version,
             "trio.version": lambda: trio.__version__,
@@ -475,39 +250,6 @@ def _signed(digest: int) -> int:
     return digest if digest < 1 << 63 else digest - (1 << 64)
 
 
-_OPERATIONS: Final[Mapping[int | None, str]] = {
-    Op.CREATE_SESSION: "SESS",
-    Op.PING: "PING",
-    Op.MULTI: "MULT",
-    Op.MULTI_READ: "MLTR",
-    Op.CREATE: "CREA",
-    Op.CREATE2: "CREA",
-    Op.CREATE_TTL: "CREA",
-    Op.CREATE_CONTAINER: "CREA",
-    Op.DELETE: "DELE",
-    Op.DELETE_CONTAINER: "DELE",
-    Op.SET_DATA: "SETD",
-    Op.RECONFIG: "RECO",
-    Op.SET_ACL: "SETA",
-    Op.CLOSE_SESSION: "CLOS",
-    Op.SYNC: "SYNC",
-    Op.CHECK: "CHEC",
-    Op.EXISTS: "EXIS",
-    Op.GET_DATA: "GETD",
-    Op.SET_WATCHES: "SETW",
-    Op.SET_WATCHES2: "STW2",
-    Op.ADD_WATCH: "ADDW",
-    Op.GET_ACL: "GETA",
-    Op.GET_CHILDREN: "GETC",
-    Op.GET_CHILDREN2: "GETC",
-    Op.GET_ALL_CHILDREN_NUMBER: "GETACN",
-    Op.CHECK_WATCHES: "CHKW",
-    Op.REMOVE_WATCHES: "REMW",
-    Op.WHO_AM_I: "HOMI",
-    Op.GET_EPHEMERALS: "GETE",
-}
-
-
 # -- cons, crst, srst --------------------------------------------------------------------------------------------------
 
 
@@ -528,7 +270,7 @@ def _session(shared: ClientSide, client: ClientState) -> str:
     waited = traffic.updates if client.last_op in WRITES else traffic.reads
     parts: dict[str, object] = {
         "sid": hexadecimal(client.session),
-        "lop": _OPERATIONS.get(client.last_op, "NA"),
+        "lop": ABBREVIATIONS.get(client.last_op, "NA"),
         "est": shared.wall_ms() - int((shared.clock() - client.since) * 1000),
         "to": client.timeout_ms,
     }
