@@ -29,7 +29,7 @@ async def echo_stream(head, body):
 def connect(nursery):
     settings = AdminSettings(host="127.0.0.1", port=8081, token=TOKEN)
     port = AdminPort(
-        settings, open_paths={}, paths={}, endpoints={}, orders={"/short": echo}, uploads={"/long": echo_stream}
+        settings, open_paths={}, paths={}, endpoints={}, post_paths={"/short": echo}, uploads={"/long": echo_stream}
     )
 
     def open_stream():

@@ -35,7 +35,7 @@ async def test_expiring_and_expired_certificates_are_reported(tmp_path: Path) ->
     ends = own_certificate(server.peer_tls).ends  # type: ignore[arg-type]
     assert await inspect_certificates(server, ends - 15 * DAY_S) == []
     soon = await inspect_certificates(server, ends - 13 * DAY_S)
-    assert [(" expires on " in each.text, each.already) for each in soon] == [(True, False)] * 2
+    assert [(" expires on " in each.text, each.is_warning) for each in soon] == [(True, True)] * 2
     late = await inspect_certificates(server, ends)
     assert [each.text.partition(", so ")[2] for each in late] == [
         "clients refuse it; renew it",

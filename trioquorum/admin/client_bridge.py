@@ -179,8 +179,8 @@ async def serve_session(
     try:
         link = WebSocketClientLink(connection, head.remote, auth.identify(head, is_session=True), limits)
         await inside.offer(link, limits.offer_s)
-    except CommandFailed as no:  # A browser does not show a script the response to a failed handshake.
-        await websockets.close(connection, websockets.POLICY_VIOLATION, str(no), limits)
+    except CommandFailed as error:  # A browser does not show a script the response to a failed handshake.
+        await websockets.close(connection, websockets.POLICY_VIOLATION, str(error), limits)
     except LinkClosed as error:
         await websockets.close(connection, websockets.TRY_LATER, str(error), limits)
     else:

@@ -1,8 +1,8 @@
 """Fault injection from the web page into a local or simulated ensemble: kill, pause, restart and partition peers.
 
-Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends an
-``ControlCommand``; ``ControlledPeers`` executes orders one at a time and publishes the peers' state; ``Controls`` is
-the admin port in front of it. ``tools/local/ensemble.py`` implements the orders for processes, ``simulator/live.py``
+Only ``trioquorum ensemble`` and the simulator serve these controls, at ``/ensemble``. A page sends a
+``ControlCommand``; ``ControlledPeers`` executes commands one at a time and publishes the peers' state; ``Controls`` is
+the admin port in front of it. ``tools/local/ensemble.py`` implements the commands for processes, ``simulator/live.py``
 for in-memory peers.
 """
 
@@ -31,7 +31,7 @@ from trioquorum.process.clocks import wall_clock_ms
 
 
 class ControlledPeers(ABC):
-    """Base class for a set of peers into which pages inject faults, one order at a time.
+    """Base class for a set of peers into which pages inject faults, one command at a time.
 
     ``changed`` is set and replaced whenever the state changes; ``states`` holds the earlier states, oldest first.
     """
@@ -43,7 +43,7 @@ class ControlledPeers(ABC):
         self._paused: set[int] = set()
         self._groups: list[list[int]] = []
         self._since: dict[object, tuple[object, int]] = {}
-        self._orders = trio.Lock()
+        self._command_lock = trio.Lock()
 
     @abstractmethod
     def is_running(self, peer: int) -> bool:
@@ -107,14 +107,14 @@ class ControlledPeers(ABC):
         self.changed.set()
         self.changed = trio.Event()
 
-    async def execute(self, order: AnyControlCommand) -> None:
-        """Execute an order, and publish the resulting state.
+    async def execute(self, command: AnyControlCommand) -> None:
+        """Execute a command, and publish the resulting state.
 
         Raises:
-            ConfigError: the order is invalid, or not possible in the current state.
+            ConfigError: the command is invalid, or not possible in the current state.
         """
-        async with self._orders:
-            match order:
+        async with self._command_lock:
+            match command:
                 case Partition(groups=groups):
                     check_groups(groups, self._specs)
                     await self._change_partition(groups)
@@ -188,7 +188,7 @@ class Heal(ControlCommand, frozen=True, tag="heal"):
 
 AnyControlCommand = Kill | Pause | Resume | Restart | Partition | Heal
 
-_orders: Final[msgspec.msgpack.Decoder[AnyControlCommand]] = msgspec.msgpack.Decoder(AnyControlCommand)
+_command_decoder: Final[msgspec.msgpack.Decoder[AnyControlCommand]] = msgspec.msgpack.Decoder(AnyControlCommand)
 
 
 def check_groups(groups: list[list[int]], known: Collection[int]) -> None:
@@ -259,7 +259,7 @@ class Controls:
     async def _serve_page(self, connection: WebSocketConnection, head: Head) -> None:
         del head
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._receive_commands, connection, nursery.cancel_scope, name="orders")
+            nursery.start_soon(self._receive_commands, connection, nursery.cancel_scope, name="commands")
             await self._send_past(connection)
             while True:
                 changed = self._peers.changed
@@ -280,14 +280,14 @@ class Controls:
 
     async def _receive_commands(self, connection: WebSocketConnection, scope: trio.CancelScope) -> None:
         execute = partial(self._execute, connection)
-        await websockets.read_each(connection, self._settings.limits, "order", _orders.decode, execute)
+        await websockets.read_each(connection, self._settings.limits, "command", _command_decoder.decode, execute)
         scope.cancel(reason="the page left")
 
-    async def _execute(self, connection: WebSocketConnection, order: AnyControlCommand) -> None:
+    async def _execute(self, connection: WebSocketConnection, command: AnyControlCommand) -> None:
         try:
-            await self._peers.execute(order)
+            await self._peers.execute(command)
         except (ConfigError, OSError) as error:
-            what = order.__struct_config__.tag
+            what = command.__struct_config__.tag
             await self._send(connection, encode(Problem(what=str(what), reason=str(error))))
 
     async def _send(self, connection: WebSocketConnection, frame: bytes) -> bool:

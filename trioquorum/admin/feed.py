@@ -350,7 +350,7 @@ WHAT_CHARS_MAX: Final = 64
 _request_decoder: Final[msgspec.msgpack.Decoder[AnyRequest]] = msgspec.msgpack.Decoder(AnyRequest)
 
 encode: Final = _encoder.encode
-"""Encode a frame, request, order or recorded object as msgpack."""
+"""Encode a frame, request, control command or recorded object as msgpack."""
 
 
 def pack_frames(frames: Sequence[bytes]) -> bytes:

@@ -27,8 +27,8 @@ def as_command(name: str, work: Callable[P, Awaitable[Answer | dict[str, Any]]])
         await trio.lowlevel.checkpoint()
         try:
             result = await work(*args, **kwargs)
-        except CommandFailed as no:
-            return json_response({"command": name, "error": str(no)}, no.status)
+        except CommandFailed as error:
+            return json_response({"command": name, "error": str(error)}, error.status)
         return result if isinstance(result, Answer) else json_response({**result, "command": name, "error": None})
 
     return respond

@@ -72,7 +72,7 @@ __all__ = [
 ]
 
 
-# The names of earlier releases.
+# The names of development versions.
 Holding = LockHandle
 KeptCounter = CachedCounter
 current_place = current_lock

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 def _accept_place(init: Callable[P, None]) -> Callable[P, None]:
-    """Let ``LockHandle.__init__`` also accept the arguments of ``Holding(place, path=None)`` of earlier releases."""
+    """Let ``LockHandle.__init__`` accept the arguments of ``Holding(place, path=None)`` of development versions."""
 
     def translate(place: LockHandle, path: str | None = None) -> tuple[LockHandle, str | None]:
         return place, path
@@ -57,7 +57,7 @@ class LockHandle:
         self._lost = Latch()
         if isinstance(path, str):
             self.path = path
-        else:  # ``Holding(place, path)`` of earlier releases
+        else:  # ``Holding(place, path)`` of development versions
             self.path = str(token or path.path)
             self._hold, token = path._hold, path.fencing_token
         if not isinstance(token, int):

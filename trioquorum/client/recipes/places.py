@@ -34,7 +34,7 @@ SESSION_ID_CHARS: Final = 16
 """Length of the session id at the start of ``Client.unique_name``."""
 
 Place = LockHandle
-"""The class's name in the pickles of earlier releases."""
+"""The class's name in the pickles of development versions."""
 
 
 async def place_at(session: Client, path: str) -> LockHandle:

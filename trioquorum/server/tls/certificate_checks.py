@@ -32,10 +32,10 @@ _PURPOSES: Final = {SERVER_AUTH_OID: "serverAuth", CLIENT_AUTH_OID: "clientAuth"
 
 
 class Finding(NamedTuple):
-    """A problem with a certificate. ``already`` is false for a mere warning, such as an upcoming expiry."""
+    """A problem with a certificate. ``is_warning`` marks one that rejects no connection yet, such as a near expiry."""
 
     text: str
-    already: bool = True
+    is_warning: bool = False
 
 
 class _CertificateUsage(NamedTuple):
@@ -63,7 +63,7 @@ async def inspect_certificates(config: ServerConfig, now: float) -> list[Finding
         elif own.begins > now:
             found.append(Finding(f"{file} is not valid yet, so {use.others} refuse it; is this machine's clock right?"))
         elif own.ends <= now + EXPIRY_WARNING_S:
-            found.append(Finding(f"{file} expires on {ends}; renew it before {use.others} refuse it", already=False))
+            found.append(Finding(f"{file} expires on {ends}; renew it before {use.others} refuse it", is_warning=True))
         if lacking := " and ".join(_PURPOSES[each] for each in use.purposes if not _has_key_for(use.settings, each)):
             found.append(Finding(f"{file} is not for {lacking} (extendedKeyUsage), so {use.others} refuse it"))
         for host in use.hosts:
@@ -76,7 +76,7 @@ async def inspect_certificates(config: ServerConfig, now: float) -> list[Finding
                     )
                 )
     for settings in filter(None, (config.tls, config.peer_tls)):
-        found += [Finding(text, already=False) for text in unusable_suites(settings)]
+        found += [Finding(text, is_warning=True) for text in unusable_suites(settings)]
     return found + [Finding(text) for text in dict.fromkeys(_ambiguous_cas(config))]
 
 
@@ -117,12 +117,10 @@ def _certificate_usages(config: ServerConfig) -> Iterator[_CertificateUsage]:
         yield _CertificateUsage(config.tls, "clients", (SERVER_AUTH_OID,))
     peers, me = config.peer_tls, config.me
     if peers is not None and me is not None:
-        one = not peers.calls_key_file
+        purposes = (SERVER_AUTH_OID,) if peers.calls_key_file else (SERVER_AUTH_OID, CLIENT_AUTH_OID)
         hosts = tuple({me.quorum.host, me.election.host} - WILDCARD_HOSTS) if peers.hostname_verification else ()
-        yield _CertificateUsage(
-            peers, "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID) if one else (SERVER_AUTH_OID,), hosts
-        )
-        if not one:
+        yield _CertificateUsage(peers, "other peers", purposes, hosts)
+        if peers.calls_key_file:
             yield _CertificateUsage(peers.for_calls(), "other peers", (CLIENT_AUTH_OID,))
     if config.links is not None and config.links.certificate_file:
         yield _CertificateUsage(config.links, "other peers", (SERVER_AUTH_OID, CLIENT_AUTH_OID))

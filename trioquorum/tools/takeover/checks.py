@@ -260,7 +260,7 @@ async def read_file(path: Path, overrides: Sequence[str] = ()) -> File:
         # Checked only for local servers: on another machine the same path may hold a different certificate.
         found.refused = "; ".join(filter(None, (found.refused, *unusable_files(config))))
         for each in await inspect_certificates(config, wall_clock_ms() / 1000):
-            (found.certificates if each.already else found.warnings).append(each.text)
+            (found.warnings if each.is_warning else found.certificates).append(each.text)
     return found
 
 
