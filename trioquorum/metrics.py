@@ -1,10 +1,7 @@
-"""A peer's metrics under ZooKeeper's names, like ``ServerMetrics``: counted directly or derived from
-events.
-"""
+"""Summaries, and the metrics that a peer derives from its log events (ZooKeeper's ``ServerMetrics``)."""
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -26,6 +23,7 @@ from trioquorum.events import (
     StateChanged,
     SyncProgress,
 )
+from trioquorum.metric_catalog import COUNTER, EVENT_METRICS, SUMMARY, find_metric
 from trioquorum.refusals import ActiveRefusals
 
 AVERAGE_DIGITS: Final = 4
@@ -52,8 +50,8 @@ class Metrics:
 
     def reset(self) -> None:
         """Reset all counts (``srst``)."""
-        self._counters: Counter[str] = Counter()
-        self._summaries: dict[str, Summary] = {name: Summary() for name in SUMMARIES}
+        self._counters = {name: 0 for name, metric in EVENT_METRICS.items() if metric.type == COUNTER}
+        self._summaries = {name: Summary() for name, metric in EVENT_METRICS.items() if metric.type == SUMMARY}
 
     def read(self, event: Event) -> None:
         """Update the metrics from one event."""
@@ -64,7 +62,7 @@ class Metrics:
 
     def values(self) -> dict[str, object]:
         """Every counter and summary by name."""
-        return {**{name: self._counters[name] for name in COUNTERS}, **self._summaries}
+        return {**self._counters, **self._summaries}
 
     def ms_since(self, moment: float) -> int:
         """Return the milliseconds elapsed since ``moment``, a reading of the clock."""
@@ -182,36 +180,18 @@ class Summary(msgspec.Struct, gc=False):
         }
 
 
-def flatten(numbers: Mapping[str, object]) -> dict[str, object]:
+def flatten(numbers: Mapping[str, Any]) -> dict[str, object]:
     """Expand each summary into its fields under ZooKeeper's names; a nested dict holds one summary per peer."""
     found: dict[str, object] = {}
     for name, value in numbers.items():
-        if isinstance(value, Summary):
-            found |= value.named(name)
+        if find_metric(name).type != SUMMARY:
+            found[name] = value
         elif isinstance(value, dict):
             for peer, summary in value.items():
                 found |= summary.named(f"{peer}_{name}")
         else:
-            found[name] = value
+            found |= value.named(name)
     return found
-
-
-COUNTERS: Final = (
-    "looking_count",
-    "diff_count",
-    "snap_count",
-    "stale_sessions_expired",
-    "digest_mismatches_count",
-    "damage_found_count",
-    "damage_repaired_count",
-)
-SUMMARIES: Final = (
-    "election_time",
-    "unavailable_time",
-    "leader_unavailable_time",
-    "follower_sync_time",
-    "observer_sync_time",
-) + ("snapshottime", "dbinittime", "startup_txns_loaded", "startup_snap_load_time", "startup_txns_load_time")
 
 
 _READERS: Final[dict[type[Event], Callable[[Metrics, Any], None]]] = {

@@ -266,21 +266,21 @@ async def test_non_serving_peer_reports_unavailable(tmp_path: Path) -> None:
 
 
 def test_metrics_use_prometheus_text_format() -> None:
-    numbers = {"version": "3", "x": Summary(count=2, sum=3, min=1, max=2), "avg_latency": 0.5, "n": 4}
-    lines = prometheus(numbers, {"trioquorum_epoch": 7}).body.decode().splitlines()
-    assert "x_count 2" in lines
-    assert "x_sum 3" in lines
-    assert "x_avg 1.5" in lines
-    assert "# TYPE x summary" in lines
+    numbers = {"version": "3", "fsynctime": Summary(count=2, sum=3, min=1, max=2), "avg_latency": 0.5, "learners": 4}
+    lines = prometheus(numbers | {"trioquorum_epoch": 7}).body.decode().splitlines()
+    assert "fsynctime_count 2" in lines
+    assert "fsynctime_sum 3" in lines
+    assert "fsynctime_avg 1.5" in lines
+    assert "# TYPE fsynctime summary" in lines
     assert "avg_latency 0.5" in lines
-    assert "n 4" in lines
+    assert "learners 4" in lines
     assert "trioquorum_epoch 7" in lines
     assert not any("version" in line for line in lines)
 
 
 def test_per_peer_summaries_are_labelled() -> None:
     numbers = {"ack_latency": {peer: Summary(count=peer, sum=peer) for peer in (2, 3)}}
-    lines = [line for line in prometheus(numbers, {}).body.decode().splitlines() if not line.startswith("# HELP")]
+    lines = [line for line in prometheus(numbers).body.decode().splitlines() if not line.startswith("# HELP")]
     told = [f'ack_latency_{part}{{key="{peer}"}} {peer}' for peer in (2, 3) for part in ("count", "sum")]
     assert lines == ["# TYPE ack_latency summary", *told]
     assert flatten(numbers)["cnt_3_ack_latency"] == 3

@@ -117,8 +117,11 @@ def _state(shared: ClientSide, service: Service, traffic: Traffic) -> str:
 
 def monitor(shared: ClientSide, service: Service) -> Iterator[str]:
     """``mntr``: the metrics of a serving peer under ZooKeeper's names. Only measured values are included."""
-    found = yield from metric_values.metrics(shared, service, service.db)
-    yield "".join(f"zk_{name}\t{value}\n" for name, value in flatten(found).items())
+    yield _metric_lines((yield from metric_values.metrics(shared, service, service.db)))
+
+
+def _metric_lines(values: Mapping[str, object]) -> str:
+    return "".join(f"zk_{name}\t{value}\n" for name, value in flatten(values).items())
 
 
 # -- conf, dirs, envi, hash --------------------------------------------------------------------------------------------
@@ -455,11 +458,7 @@ def _not_serving_details(shared: ClientSide, word: str) -> str:
         return f"serverId={shared.config.my_id}\n{shared.metrics.refusals.lines()}{_membership(shared)}"
     if word != "mntr":
         return shared.metrics.refusals.lines() if word in ("srvr", "conf") else ""
-    values = {
-        "pending_flush_ms": shared.metrics.stalled_flush_ms(),
-        "sync_received_bytes": shared.metrics.sync_received_bytes,
-    }
-    return "".join(f"zk_{name}\t{value}\n" for name, value in values.items() if value)
+    return _metric_lines(metric_values.not_serving_metrics(shared))
 
 
 def _imok(shared: ClientSide) -> str:

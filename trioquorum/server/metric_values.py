@@ -4,6 +4,7 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final
 
+from trioquorum.metric_catalog import QUANTILES
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
 from trioquorum.portable import open_files_max
@@ -27,7 +28,6 @@ _PEER_STATES: Final = {
     "observer": "observing - broadcast",
     "read-only": "looking - election",
 }
-_QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
 
 
 def metrics(
@@ -46,6 +46,15 @@ def metrics(
     if db is not None:
         found |= _disk(db)
     return found | operations(shared.stats) | quantiles(shared.stats, traffic)
+
+
+def not_serving_metrics(shared: ClientSide) -> dict[str, object]:
+    """Return the metrics that explain why a peer is not serving yet: a hung flush, or a long synchronization."""
+    values = {
+        "pending_flush_ms": shared.metrics.stalled_flush_ms(),
+        "sync_received_bytes": shared.metrics.sync_received_bytes,
+    }
+    return {name: value for name, value in values.items() if value}
 
 
 def _states(service: Service) -> dict[str, object]:
@@ -185,7 +194,7 @@ def _quantile_metrics(name: str, recent: Sequence[float], at_once: float = 0.0) 
     """Return the quantile metrics of ``recent``. ``at_once`` is the fraction of all samples that are 0."""
     found = sorted(recent)
     values: dict[str, object] = {}
-    for label, share in _QUANTILES.items():
+    for label, share in QUANTILES.items():
         rest = (share - at_once) / (1 - at_once) if at_once < 1 else -1.0
         values[f"{label}_{name}"] = (
             round(found[min(int(rest * len(found)), len(found) - 1)], 3) if found and rest > 0 else 0
