@@ -19,7 +19,7 @@ class Metric(NamedTuple):
 QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
 
 EVENT_METRICS: Final = {
-    # ``metrics.py`` derives these from log events.
+    # The event handlers in ``metrics.py`` update these values.
     "looking_count": Metric(COUNTER, "Times that this peer began to look for a leader"),
     "diff_count": Metric(COUNTER, "Learners synchronized by DIFF"),
     "snap_count": Metric(COUNTER, "Learners synchronized by SNAP"),
@@ -42,7 +42,7 @@ EVENT_METRICS: Final = {
 }
 
 CATALOG: Final = EVENT_METRICS | {
-    # ``server/metric_values.py`` collects these.
+    # ``server/metric_values.py`` reports these values; those of one role come from ``Service.monitor``.
     "ack_latency": Metric(
         SUMMARY,
         "Milliseconds from a proposal to the ACK of the follower in the label `key`, which identifies a slow follower."
@@ -148,7 +148,7 @@ CATALOG: Final = EVENT_METRICS | {
         for name in ("readlatency", "updatelatency", "quorum_ack_latency")
         for label in QUANTILES
     },
-    # ``admin/server.py`` adds these to ``/metrics``.
+    # ``admin/server.py`` reports these values, at ``/metrics`` only.
     "process_cpu_seconds_total": Metric(COUNTER, "CPU time of the process"),
     "process_resident_memory_bytes": Metric(GAUGE, "Resident memory of the process"),
     "trioquorum_admin_failures": Metric(COUNTER, "Unexpected errors on the admin port"),
