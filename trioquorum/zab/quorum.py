@@ -89,10 +89,8 @@ class QuorumConfig:
 
     def has_same_quorums(self, other: QuorumConfig) -> bool:
         """Return whether ``other`` has the same quorums, regardless of addresses."""
-        same_groups = self._groups == other._groups and self._group_weights == other._group_weights
-        return (
-            self.voters == other.voters and same_groups and all(self.weight(a) == other.weight(a) for a in self.voters)
-        )
+        same_weights = all(self.weight(sid) == other.weight(sid) for sid in self.voters)
+        return self.voters == other.voters and self._groups == other._groups and same_weights
 
     def with_version(self, version: int) -> QuorumConfig:
         """Return a configuration with the same members and ``version``."""
