@@ -37,3 +37,8 @@ def test_both_ends_keep_only_the_link_dialled_by_the_higher_id(link_is_young):
 )
 def test_only_an_old_link_is_replaced_after_repeated_silence(silent_resends, link_is_young, dead):
     assert is_dead(silent_resends, link_is_young=link_is_young) is dead
+
+
+def test_link_between_equal_ids_is_kept_by_neither_end():
+    assert not should_keep_outbound(2, 2)
+    assert classify_inbound(2, 2, KNOWN, link_is_young=False) is Verdict.OWN_ID

@@ -11,7 +11,7 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.election import Election
 from trioquorum.zab.learner_handshake import LearnerHandshake, check_learner_config, choose_initial_version
-from trioquorum.zab.membership import MembershipState, outranks
+from trioquorum.zab.membership import MembershipState, is_initial_version, outranks
 from trioquorum.zab.reconfig import next_config, parse_config
 from trioquorum.zab.votes import NewerConfigSeen
 
@@ -71,3 +71,21 @@ def test_only_a_learner_with_an_initial_version_receives_one(held, learner, chan
     handshake.receive([QuorumPacket(PacketType.ACK, 0)])
     assert parse_config(new_leader.data.decode()).version == sent
     assert int.from_bytes(handshake.start_serving(state).data) == sent
+
+
+def test_only_the_start_of_an_epoch_is_an_initial_version():
+    assert [version for version in RANKS if is_initial_version(version)] == [0x100000000, 0x900000000]
+
+
+def test_old_configuration_discards_the_pending_one_without_taking_its_place():
+    state = MembershipState(listed(0x200000001), listed(0x200000002)).with_last_seen(listed(0x100000005))
+    assert state.last_seen.version == state.committed.version == 0x200000001
+
+
+@pytest.mark.parametrize(
+    ("last_seen", "last_logged", "expected"),
+    [(0x200000005, 0x200000004, True), (0x200000005, 0x200000005, False), (0x200000001, 0x100000009, False)],
+    ids=["before the proposal", "at the proposal", "before the committed configuration"],
+)
+def test_restart_discards_only_a_proposal_that_the_log_lacks(last_seen, last_logged, expected):
+    assert MembershipState(listed(0x200000001), listed(last_seen)).has_unlogged_proposal(last_logged) is expected

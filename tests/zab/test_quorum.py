@@ -133,3 +133,37 @@ def test_configs_are_equal_by_version_or_members() -> None:
     assert config(1, 2, version=7) != config(1, 2, observers=[3], version=8)
     assert config(1, 2, version=7) != QuorumConfig([member(1), member(2, client="tcp://127.0.0.1:2181")], 8)
     assert config(1) != "version=0"
+
+
+def test_groups_without_weight_do_not_raise_the_number_of_groups_needed() -> None:
+    assert grouped(**{f"w{sid}": 0 for sid in range(4, 10)}).contains_quorum([1, 2])
+
+
+def test_oracle_decides_only_between_two_voters_under_majority_rule() -> None:
+    assert config(1, 2, observers=[3]).oracle_may_decide
+    assert not config(1, 2, 3).oracle_may_decide
+    assert not QuorumConfig(members(1, 2, group=1)).oracle_may_decide
+
+
+def test_only_a_voter_with_weight_can_lead() -> None:
+    assert [sid for sid in (1, 2, 3) if config(1, observers=[2]).can_lead(sid)] == [1]
+    assert [sid for sid in (1, 2) if grouped(w1=0).can_lead(sid)] == [2]
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        pytest.param(config(1, 2), config(1, 2, observers=[3]), True, id="observers"),
+        pytest.param(config(1, 2), QuorumConfig(members(1, 2, weight=5)), True, id="weights without groups"),
+        pytest.param(config(1, 2), config(1, 2, 3), False, id="voters"),
+        pytest.param(grouped(), QuorumConfig(member(n, group=n % 3) for n in range(1, 10)), False, id="groups"),
+        pytest.param(grouped(w1=3), grouped(w2=3), False, id="weights within a group"),
+    ],
+)
+def test_quorums_depend_on_voters_groups_and_weights(one, other, expected) -> None:
+    assert one.has_same_quorums(other) is other.has_same_quorums(one) is expected
+
+
+def test_client_address_of_another_transport_makes_the_line_a_list_of_urls() -> None:
+    listed = QuorumConfig([Member(1, "tcp://a:2888", "tcp://a:3888", client="ws://a:80")])
+    assert listed.text() == "server.1=tcp://a:2888|tcp://a:3888:participant;ws://a:80\nversion=0"

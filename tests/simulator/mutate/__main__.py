@@ -25,7 +25,7 @@ CORE_TESTS: Final = (
     "tests/zab",
     "tests/protocol/scripts",
     "tests/storage/test_verdict.py",
-    "tests/config/test_membership.py",
+    "tests/config/test_membership_rule.py",
     "tests/client/test_lock_rules.py",
 )
 """The tests that must catch the bugs of the core. They are quick and deterministic, so a verdict can be repeated."""
