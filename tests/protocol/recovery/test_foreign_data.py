@@ -28,7 +28,6 @@ from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import restoring
 from trioquorum.tools.backup.create import back_up_directory
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.zab.gaps import GAPS_MAX, Gap, fork_zxid, with_gap
 
 
 async def serve(files, path, *, alone, count=1, pause_s=100):
@@ -171,14 +170,6 @@ def test_ensembles_from_one_backup_do_not_mix_even_if_their_epochs_coincide(monk
     play([other, one, one], scenario)
     with directory_with(one) as a, directory_with(other) as b, pytest.raises(StorageError, match="in epoch"):
         trio.run(restoring.plan_recovery, [a, b])
-
-
-def test_gap_of_a_restore_outlasts_later_elections():
-    gaps = (Gap(5, 100 << 32, rollback=True),)
-    for epoch in range(100, 100 + 3 * GAPS_MAX):
-        gaps = with_gap(gaps, Gap(epoch << 32 | 1, (epoch + 1) << 32))
-    assert len(gaps) == GAPS_MAX
-    assert fork_zxid(gaps, 50 << 32 | 1) == 5
 
 
 # Symbolic links

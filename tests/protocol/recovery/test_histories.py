@@ -33,9 +33,9 @@ from trioquorum.tools.backup import restoring
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.txn import decode_txn
-from trioquorum.zab.gaps import Gap, decode_gaps, encode_gaps, keep_confirmed_terms, shared_zxid, with_gap
+from trioquorum.zab.gaps import Gap
 
-E1, E2, E3, E4 = (epoch << 32 for epoch in (1, 2, 3, 4))
+E1 = 1 << 32
 LENGTHS = {"shorter": 3, "as long": 5, "longer": 7}
 """The odd member's number of writes, where the other two have five."""
 
@@ -368,47 +368,7 @@ def test_large_foreign_tree_is_replaced_and_kept_despite_a_crash(znodes, monkeyp
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-# The rules, and the formats of earlier versions
-
-OWN = (Gap(0, E1, term=11), Gap(E1 + 5, E2, term=22))
-
-
-@pytest.mark.parametrize(
-    ("zxid", "other", "other_zxid", "shared"),
-    [
-        pytest.param(E2 + 3, OWN, E2 + 9, E2 + 3, id="behind in the current term"),
-        pytest.param(E2 + 3, (*OWN, Gap(E2 + 9, E3, term=33)), E3, E2 + 3, id="behind by a term"),
-        pytest.param(E2 + 3, (*OWN, Gap(E2 + 1, E3, term=33)), E3, E2 + 1, id="uncommitted tail"),
-        pytest.param(E2, (*OWN, Gap(E1 + 5, E3, term=33)), E3, E2, id="term without transactions"),
-        pytest.param(E2 + 3, (*OWN, Gap(E3 + 1, E4, term=44)), E4, None, id="ZooKeeper led the next term"),
-        pytest.param(E2 + 3, OWN, E3 + 1, None, id="the next term is not recorded"),
-        pytest.param(E2 + 3, (Gap(E2 + 9, E3, term=33),), E3, None, id="the term is forgotten"),
-        pytest.param(E2 + 3, (OWN[0], Gap(E1 + 5, E2, term=99)), E2 + 9, None, id="another term"),
-        pytest.param(E3 + 3, OWN, E3 + 9, None, id="neither has an id"),
-    ],
-)
-def test_shared_zxid(zxid, other, other_zxid, shared):
-    assert shared_zxid(OWN, zxid, other, other_zxid) == shared
-
-
-@pytest.mark.parametrize(
-    ("other", "terms"),
-    [(OWN, [11, 22]), (OWN[1:], [11, 22]), (OWN[:1], [11, 0]), ((OWN[0], Gap(5, E2, term=9)), [11, 0]), ((), [0, 0])],
-)
-def test_only_a_leader_that_knows_the_newest_term_confirms_the_older_ones(other, terms):
-    assert [gap.term for gap in keep_confirmed_terms(OWN, other)] == terms
-
-
-def test_restart_in_an_epoch_without_transactions_adds_no_gap():
-    assert with_gap(OWN, Gap(E1 + 5, E2, term=23)) == (OWN[0], Gap(E1 + 5, E2, term=23))
-
-
-@pytest.mark.parametrize("branch", [b"", (7).to_bytes(8)], ids=["without a branch id", "with one"])
-def test_leader_info_of_an_earlier_version_has_no_term_ids(branch):
-    ranges = b"\2" + b"".join(gap.after.to_bytes(8) + gap.before.to_bytes(8) + b"\0" for gap in OWN)
-    assert encode_gaps(OWN) == ranges + bytes(8) + (11).to_bytes(8) + (22).to_bytes(8)
-    assert decode_gaps(encode_gaps(OWN)) == OWN
-    assert decode_gaps(ranges + branch) == (Gap(0, E1), Gap(E1 + 5, E2))
+# The formats of earlier versions
 
 
 def test_origin_of_an_earlier_version_has_no_term_ids():

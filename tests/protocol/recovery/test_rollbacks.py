@@ -32,7 +32,6 @@ from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.seeded import run
-from trioquorum.zab.gaps import GAPS_MAX, Gap, decode_gaps, encode_gaps, fork_zxid, undoes, with_gap
 
 LONG_SESSIONS = Settings(max_session_timeout_ms=600_000)
 
@@ -262,34 +261,6 @@ async def test_quarantine_is_bounded(autojump_clock, monkeypatch):
         await ensemble.start()
         peer = await _diverge(ensemble, ["/lost"])
         assert {name.rpartition(".")[2] for name in ensemble.peers[peer].disk.quarantine.files} == {"2", "3", "notes"}
-
-
-E2, E3 = 2 << 32, 3 << 32
-
-
-@pytest.mark.parametrize(
-    ("gap", "seen", "undone", "fork"),
-    [
-        (Gap(5, E3), 5, False, None),
-        (Gap(5, E3), 6, True, 5),
-        (Gap(5, E3), E2, False, None),
-        (Gap(5, E3, rollback=True), E2, True, None),
-        (Gap(5, E3), E3 + 1, False, None),
-        (Gap(5, 9, rollback=True), 8, True, None),
-    ],
-)
-def test_gap(gap, seen, undone, fork):
-    assert (undoes([gap], seen), fork_zxid([gap], seen)) == (undone, fork)
-
-
-def test_gaps_are_bounded_and_survive_encoding():
-    gaps = ()
-    for epoch in range(1, 2 * GAPS_MAX):
-        gaps = with_gap(gaps, Gap(epoch, epoch << 32, bool(epoch % 2)))
-    assert len(gaps) == GAPS_MAX
-    assert decode_gaps(encode_gaps(gaps) + b"later fields") == gaps
-    assert decode_gaps(encode_gaps(gaps)[:20]) == gaps[:1]
-    assert decode_gaps(b"") == ()
 
 
 def test_acknowledged_writes_are_quarantined_if_a_majority_was_rolled_back_unnoticed():

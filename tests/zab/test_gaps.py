@@ -1,0 +1,89 @@
+"""The gaps and term ids of a history: what they prove, which are kept, and their encoding (quorum-protocol §21.3)."""
+
+import pytest
+
+from trioquorum.zab.gaps import (
+    GAPS_MAX,
+    Gap,
+    decode_gaps,
+    encode_gaps,
+    fork_zxid,
+    keep_confirmed_terms,
+    shared_zxid,
+    undoes,
+    with_gap,
+)
+
+E1, E2, E3, E4 = (epoch << 32 for epoch in (1, 2, 3, 4))
+OWN = (Gap(0, E1, term=11), Gap(E1 + 5, E2, term=22))
+
+
+@pytest.mark.parametrize(
+    ("gap", "seen", "undone", "fork"),
+    [
+        (Gap(5, E3), 5, False, None),
+        (Gap(5, E3), 6, True, 5),
+        (Gap(5, E3), E2, False, None),
+        (Gap(5, E3, rollback=True), E2, True, None),
+        (Gap(5, E3), E3 + 1, False, None),
+        (Gap(5, 9, rollback=True), 8, True, None),
+    ],
+)
+def test_gap(gap, seen, undone, fork):
+    assert (undoes([gap], seen), fork_zxid([gap], seen)) == (undone, fork)
+
+
+def test_gaps_are_bounded_and_survive_encoding():
+    gaps = ()
+    for epoch in range(1, 2 * GAPS_MAX):
+        gaps = with_gap(gaps, Gap(epoch, epoch << 32, bool(epoch % 2)))
+    assert len(gaps) == GAPS_MAX
+    assert decode_gaps(encode_gaps(gaps) + b"later fields") == gaps
+    assert decode_gaps(encode_gaps(gaps)[:20]) == gaps[:1]
+    assert decode_gaps(b"") == ()
+
+
+def test_gap_of_a_restore_outlasts_later_elections():
+    gaps = (Gap(5, 100 << 32, rollback=True),)
+    for epoch in range(100, 100 + 3 * GAPS_MAX):
+        gaps = with_gap(gaps, Gap(epoch << 32 | 1, (epoch + 1) << 32))
+    assert len(gaps) == GAPS_MAX
+    assert fork_zxid(gaps, 50 << 32 | 1) == 5
+
+
+@pytest.mark.parametrize(
+    ("zxid", "other", "other_zxid", "shared"),
+    [
+        pytest.param(E2 + 3, OWN, E2 + 9, E2 + 3, id="behind in the current term"),
+        pytest.param(E2 + 3, (*OWN, Gap(E2 + 9, E3, term=33)), E3, E2 + 3, id="behind by a term"),
+        pytest.param(E2 + 3, (*OWN, Gap(E2 + 1, E3, term=33)), E3, E2 + 1, id="uncommitted tail"),
+        pytest.param(E2, (*OWN, Gap(E1 + 5, E3, term=33)), E3, E2, id="term without transactions"),
+        pytest.param(E2 + 3, (*OWN, Gap(E3 + 1, E4, term=44)), E4, None, id="ZooKeeper led the next term"),
+        pytest.param(E2 + 3, OWN, E3 + 1, None, id="the next term is not recorded"),
+        pytest.param(E2 + 3, (Gap(E2 + 9, E3, term=33),), E3, None, id="the term is forgotten"),
+        pytest.param(E2 + 3, (OWN[0], Gap(E1 + 5, E2, term=99)), E2 + 9, None, id="another term"),
+        pytest.param(E3 + 3, OWN, E3 + 9, None, id="neither has an id"),
+    ],
+)
+def test_shared_zxid(zxid, other, other_zxid, shared):
+    assert shared_zxid(OWN, zxid, other, other_zxid) == shared
+
+
+@pytest.mark.parametrize(
+    ("other", "terms"),
+    [(OWN, [11, 22]), (OWN[1:], [11, 22]), (OWN[:1], [11, 0]), ((OWN[0], Gap(5, E2, term=9)), [11, 0]), ((), [0, 0])],
+)
+def test_only_a_leader_that_knows_the_newest_term_confirms_the_older_ones(other, terms):
+    assert [gap.term for gap in keep_confirmed_terms(OWN, other)] == terms
+
+
+def test_restart_in_an_epoch_without_transactions_adds_no_gap():
+    assert with_gap(OWN, Gap(E1 + 5, E2, term=23)) == (OWN[0], Gap(E1 + 5, E2, term=23))
+
+
+@pytest.mark.parametrize("branch", [b"", (7).to_bytes(8)], ids=["without a branch id", "with one"])
+def test_leader_info_of_an_earlier_version_has_no_term_ids(branch):
+    ranges = b"\2" + b"".join(gap.after.to_bytes(8) + gap.before.to_bytes(8) + b"\0" for gap in OWN)
+    assert encode_gaps(OWN) == ranges + bytes(8) + (11).to_bytes(8) + (22).to_bytes(8)
+    assert decode_gaps(encode_gaps(OWN)) == OWN
+    assert decode_gaps(ranges + branch) == (Gap(0, E1), Gap(E1 + 5, E2))
