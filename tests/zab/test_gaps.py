@@ -1,9 +1,13 @@
 """The gaps and term ids of a history: what they prove, which are kept, and their encoding (quorum-protocol §21.3)."""
 
+from functools import reduce
+
 import pytest
 
 from trioquorum.zab.gaps import (
     GAPS_MAX,
+    KEPT_ROLLBACKS_MAX,
+    ROLLBACKS_MAX,
     Gap,
     decode_gaps,
     encode_gaps,
@@ -12,6 +16,7 @@ from trioquorum.zab.gaps import (
     shared_zxid,
     undoes,
     with_gap,
+    with_rollbacks,
 )
 
 E1, E2, E3, E4 = (epoch << 32 for epoch in (1, 2, 3, 4))
@@ -27,6 +32,7 @@ OWN = (Gap(0, E1, term=11), Gap(E1 + 5, E2, term=22))
         (Gap(5, E3, rollback=True), E2, True, None),
         (Gap(5, E3), E3 + 1, False, None),
         (Gap(5, 9, rollback=True), 8, True, None),
+        (Gap(5, 9, rollback=True), 9, False, None),
     ],
 )
 def test_gap(gap, seen, undone, fork):
@@ -51,6 +57,24 @@ def test_gap_of_a_restore_outlasts_later_elections():
     assert fork_zxid(gaps, 50 << 32 | 1) == 5
 
 
+def test_oldest_gaps_are_dropped_first_except_for_the_recent_rollbacks():
+    rollbacks = [Gap(epoch, epoch << 32, rollback=True) for epoch in range(1, 1 + 2 * KEPT_ROLLBACKS_MAX)]
+    elections = [Gap(epoch, epoch << 32) for epoch in range(100, 100 + GAPS_MAX)]
+    gaps = reduce(with_gap, rollbacks + elections, ())
+    assert list(gaps) == rollbacks[KEPT_ROLLBACKS_MAX:] + elections[KEPT_ROLLBACKS_MAX:]
+
+
+def test_each_rollback_is_recorded_once_whether_or_not_its_term_id_is_known():
+    first, second = Gap(5, E2, rollback=True), Gap(E2 + 1, E4, rollback=True)
+    gaps = (Gap(0, E1, term=11), Gap(5, E2, rollback=True, term=22), Gap(E2 + 9, E3), second)
+    assert with_rollbacks([first], gaps) == (first, second)
+
+
+def test_oldest_rollback_is_dropped_beyond_the_limit():
+    *recorded, newest = (Gap(epoch, epoch << 32, rollback=True) for epoch in range(1, ROLLBACKS_MAX + 2))
+    assert with_rollbacks(recorded, [newest]) == (*recorded[1:], newest)
+
+
 @pytest.mark.parametrize(
     ("zxid", "other", "other_zxid", "shared"),
     [
@@ -59,6 +83,7 @@ def test_gap_of_a_restore_outlasts_later_elections():
         pytest.param(E2 + 3, (*OWN, Gap(E2 + 1, E3, term=33)), E3, E2 + 1, id="uncommitted tail"),
         pytest.param(E2, (*OWN, Gap(E1 + 5, E3, term=33)), E3, E2, id="term without transactions"),
         pytest.param(E2 + 3, (*OWN, Gap(E3 + 1, E4, term=44)), E4, None, id="ZooKeeper led the next term"),
+        pytest.param(E2 + 3, (*OWN, Gap(E2 + 1, E2 + 7, rollback=True)), E2 + 9, E2 + 3, id="online restore"),
         pytest.param(E2 + 3, OWN, E3 + 1, None, id="the next term is not recorded"),
         pytest.param(E2 + 3, (Gap(E2 + 9, E3, term=33),), E3, None, id="the term is forgotten"),
         pytest.param(E2 + 3, (OWN[0], Gap(E1 + 5, E2, term=99)), E2 + 9, None, id="another term"),
@@ -75,6 +100,15 @@ def test_shared_zxid(zxid, other, other_zxid, shared):
 )
 def test_only_a_leader_that_knows_the_newest_term_confirms_the_older_ones(other, terms):
     assert [gap.term for gap in keep_confirmed_terms(OWN, other)] == terms
+
+
+def test_gap_without_a_term_id_confirms_no_older_term():
+    assert [gap.term for gap in keep_confirmed_terms((*OWN, Gap(E2 + 9, E3)), OWN[:1])] == [11, 0, 0]
+
+
+def test_history_without_term_ids_keeps_its_gaps():
+    own = (Gap(0, E1), Gap(E1 + 5, E2, rollback=True))
+    assert keep_confirmed_terms(own, OWN) == own
 
 
 def test_restart_in_an_epoch_without_transactions_adds_no_gap():

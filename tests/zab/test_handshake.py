@@ -6,10 +6,10 @@ import pytest
 
 from tests.protocol.scripts.runner import run_script, scripts
 from tests.zab.handshake_stage import HandshakeStage
-from tests.zab.kit import config
+from tests.zab.kit import config, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation
-from trioquorum.zab.handshake import EPOCH_MAX, EpochAgreement, Obstacle
+from trioquorum.zab.handshake import EPOCH_MAX, EpochAgreement, Obstacle, recovered_epoch, shows_data
 from trioquorum.zab.quorum import QuorumConfig
 
 
@@ -34,6 +34,29 @@ def test_new_epoch_exceeds_all_accepted_epochs_of_quorum() -> None:
     assert agreement.propose_epoch(1, 3) is None
     assert agreement.propose_epoch(2, 20) == 21
     assert agreement.epoch == 21
+
+
+@pytest.mark.parametrize(
+    ("version", "epoch"),
+    [
+        pytest.param(0, 4, id="no version"),
+        pytest.param(zx("2.9"), 4, id="older than the data"),
+        pytest.param(zx("7.9"), 8, id="newer than the data"),
+        pytest.param((EPOCH_MAX - 2) << 32, EPOCH_MAX - 1, id="leaves an epoch for the next leader"),
+        pytest.param((EPOCH_MAX - 1) << 32, 4, id="would use up the last epoch"),
+    ],
+)
+def test_new_epoch_exceeds_the_version_of_a_configuration_file(version: int, epoch: int) -> None:
+    """The file may outlive the data, and a reconfiguration with a zxid below its version would be ignored."""
+    agreement = EpochAgreement(1, config(1, 2, 3, version=version), 3)
+    agreement.propose_epoch(1, 3)
+    assert agreement.propose_epoch(2, 3) == epoch
+
+
+def test_peer_without_an_accepted_epoch_counts_toward_quorum() -> None:
+    agreement = EpochAgreement(1, config(1, 2, 3), 0)
+    agreement.propose_epoch(1, 0)
+    assert agreement.propose_epoch(2, -1) == 1
 
 
 def test_late_learner_does_not_raise_epoch() -> None:
@@ -70,6 +93,7 @@ def test_elector_left_only_after_timeout_and_before_epoch_decision() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0, electors=frozenset({1, 2}))
     assert agreement.elector_left(2, waited_ms=501, max_wait_ms=500)
     assert not agreement.elector_left(2, waited_ms=500, max_wait_ms=500)
+    assert agreement.elector_left(2, waited_ms=1, max_wait_ms=0)
     assert not agreement.elector_left(2, waited_ms=10**9, max_wait_ms=-1)
     assert not agreement.elector_left(3, waited_ms=501, max_wait_ms=500)
     agreement.propose_epoch(1, 0)
@@ -241,3 +265,34 @@ def test_obstacle_lists_empty_and_missing_voters() -> None:
     assert agreement.obstacle() == Obstacle(incomplete=(2,), missing=(1,), best=3)
     with pytest.raises(PeerProtocolError, match="is ahead of this leader"):
         agreement.ack_epoch(1, *FULL)
+
+
+@pytest.mark.parametrize(
+    ("last_zxid", "unfinished", "epoch"),
+    [
+        pytest.param("2.9", -1, 3, id="no transaction in the current epoch"),
+        pytest.param("3.9", -1, 3, id="transactions in the current epoch"),
+        pytest.param("3.9", 7, 3, id="an unfinished write without a newer history"),
+        pytest.param("5.9", -1, 5, id="a newer history proves only its own epoch"),
+        pytest.param("5.9", 6, 6, id="an unfinished write of an earlier leader's epoch"),
+        pytest.param("5.9", 7, 7, id="an unfinished write of the accepted epoch"),
+        pytest.param("5.9", 4, 5, id="an unfinished write that is older than the history"),
+        pytest.param("5.9", 8, 5, id="an unfinished write of an epoch that was never accepted"),
+    ],
+)
+def test_current_epoch_after_a_restart(last_zxid: str, unfinished: int, epoch: int) -> None:
+    assert recovered_epoch(zx(last_zxid), current=3, accepted=7, unfinished=unfinished) == epoch
+
+
+@pytest.mark.parametrize(
+    ("peer_epoch", "zxid", "shown"),
+    [
+        pytest.param(0, "1", True, id="standalone or loading"),
+        pytest.param(0, "4.7", True, id="incomplete"),
+        pytest.param(0, "0", False, id="empty"),
+        pytest.param(0, "-1", False, id="untrusted"),
+        pytest.param(1, "1.0", False, id="joined a new ensemble"),
+    ],
+)
+def test_vote_shows_data_without_an_epoch(peer_epoch: int, zxid: str, shown: bool) -> None:
+    assert shows_data(peer_epoch, zx(zxid)) is shown

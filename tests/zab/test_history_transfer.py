@@ -41,6 +41,14 @@ def test_longer_history_is_flushed_before_the_transfer_is_acknowledged(accepted_
     assert transfer.done
 
 
+def test_source_may_send_transactions_from_before_its_current_epoch():
+    transfer = start_transfer(3)
+    receive(transfer, "LEADERINFO:3.0")
+    assert receive(transfer, "DIFF:2.6 PROPOSAL:2.6 COMMIT:2.6") == []
+    effects = receive(transfer, "NEWLEADER:3.0")
+    assert effects == ["Log 2.6", "Commit 2.6", "FlushLog", "SetCurrentEpoch 3", "Send ACK 3.0"]
+
+
 def test_receiver_that_needs_a_snapshot_reports_an_empty_log():
     assert receive(start_transfer(2, needs_snapshot=True), "LEADERINFO:2.0") == ["Send ACKEPOCH 0 currentEpoch=-1"]
 
