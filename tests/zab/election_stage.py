@@ -1,9 +1,11 @@
 """The interpreter of the scripts that test the election machine."""
 
+import msgspec
+
 from tests.protocol.scripts.runner import Command
 from tests.zab.election_world import World, members
 from trioquorum.events import RoundStarted, VoteChanged, VoteHeard
-from trioquorum.wire.election import Notification, PeerState
+from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.zab.election import Election
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.votes import (
@@ -27,11 +29,11 @@ from trioquorum.zab.votes import (
 
 
 class ElectionStage:
-    """The commands of the election scripts. ``brief`` shows only changed votes and results."""
+    """The commands of the election scripts. By default, every effect is shown, without connectivity reports."""
 
     def __init__(self) -> None:
         self.world = World(QuorumConfig(members([1])))
-        self.brief = False
+        self.brief = self.verbose = False
         self.shown = 0
 
     def __call__(self, command: Command) -> str:
@@ -41,7 +43,12 @@ class ElectionStage:
         return "\n".join([*lines, *([extra] if extra else [])])
 
     def do_brief(self, _: Command) -> None:
+        """From now on, show only changed votes and results."""
         self.brief = True
+
+    def do_verbose(self, _: Command) -> None:
+        """From now on, show every effect, and the connectivity report of each notification."""
+        self.brief, self.verbose = False, True
 
     def do_peers(self, command: Command) -> None:
         """Create the ensemble: ``peers 1,2,3 observers=4 zxid=1:0x5,2:0x7 epoch=1:2 group=1:1,2:1 weight=1:0``."""
@@ -104,6 +111,14 @@ class ElectionStage:
             self.world.machines[sid].abandon()
             self.world.timers.pop(sid, None)
 
+    def do_end_role(self, command: Command) -> None:
+        """End a peer's role without starting the next round: ``end-role 1``."""
+        self.world.machines[int(command.words[0])].end_role()
+
+    def do_followers(self, command: Command) -> None:
+        """Record the followers of a leader, including itself: ``followers 3 1,3``."""
+        self.world.machines[int(command.words[0])].set_followers(numbers(command.words[1]))
+
     def do_epoch(self, command: Command) -> None:
         """Record that peers have established an epoch: ``epoch 1,2 7``."""
         for sid in numbers(command.words[0]):
@@ -139,9 +154,26 @@ class ElectionStage:
         }
 
     def do_note(self, command: Command) -> None:
-        """Inject a notification: ``note 2>1 looking leader=2 zxid=0x0 round=1 epoch=0 version=2 config=...``."""
+        """Inject a notification: ``note 2>1 looking leader=2 zxid=0x0 round=1 epoch=0 version=2 config=...``.
+
+        Like a ZooKeeper server's, it has no connectivity report. ``receives=1,3`` adds one, and the sender's server
+        list. The report's other fields are ``quorum strict elected=1,2 partner=1``; its history is that of the vote.
+        """
         frm, to = map(int, command.words[0].split(">"))
-        self.world.hear(to, frm, self.note(command.words[1], command.options))
+        options = command.options
+        note = self.note(command.words[1], options)
+        if "receives" in options:
+            report = Connectivity(
+                receives=tuple(numbers(options["receives"])),
+                zxid=note.zxid,
+                peer_epoch=note.peer_epoch,
+                has_quorum="quorum" in command.words,
+                strict="strict" in command.words,
+                elected=tuple(numbers(options.get("elected", ""))),
+                partner=int(options.get("partner", "-1")),
+            )
+            note = msgspec.structs.replace(note, connectivity=report, config=note.config or self.world.config.text())
+        self.world.hear(to, frm, note)
 
     def do_late(self, command: Command) -> None:
         """Fire both timers of a peer although it has cancelled them: ``late 1``."""
@@ -149,6 +181,12 @@ class ElectionStage:
             assert sid not in self.world.timers
             machine = self.world.machines[sid]
             assert machine.on_timeout(queue_idle=True) == machine.on_settle_timeout() == []
+
+    def do_replaced(self, command: Command) -> None:
+        """Fire the kind of timer that the peer's pending timer has replaced, which must do nothing: ``replaced 1``."""
+        for sid in numbers(command.words[0]):
+            machine, is_settling = self.world.machines[sid], isinstance(self.world.timers[sid], Settle)
+            assert (machine.on_timeout(queue_idle=True) if is_settling else machine.on_settle_timeout()) == []
 
     def do_silence(self, command: Command) -> None:
         for sid in numbers(command.words[0]):
@@ -200,6 +238,8 @@ class ElectionStage:
                 return f"lends its history to {sid}"
             case Observe(VoteChanged() as event):
                 return f"votes {show(event.leader)} in round {event.round}: {event.because}"
+            case Send(_, note) | SendAll(_, note) | SendAgain(_, note) if self.verbose and not self.brief:
+                return f"{self.detail(effect)} ({describe_connectivity(note.connectivity)})"
         return "" if self.brief else self.detail(effect)
 
     @staticmethod
@@ -246,3 +286,17 @@ def show(number: int) -> str:
 def text(note: Notification) -> str:
     zxid = "none" if note.zxid == NO_VOTE else f"{note.zxid:#x}"
     return f"{note.state.name.lower()} {show(note.leader)} zxid {zxid} epoch {show(note.peer_epoch)} round {note.round}"
+
+
+def describe_connectivity(report: Connectivity | None) -> str:
+    """Return a connectivity report in the syntax of the ``note`` command."""
+    if report is None:
+        return "no report"
+    fields = {
+        f"receives={','.join(map(str, report.receives))}": True,
+        "quorum": report.has_quorum,
+        "strict": report.strict,
+        f"elected={','.join(map(str, report.elected))}": report.elected,
+        f"partner={report.partner}": report.partner != -1,
+    }
+    return " ".join(field for field, is_set in fields.items() if is_set)
