@@ -23,14 +23,18 @@ from tests.protocol.recovery import (
 from tests.protocol.recovery.disks import disk_states
 from tests.protocol.recovery.removals import Safeguard, async_stub, both, edit, stub
 from tests.simulator.mutants import Mutant
+from trioquorum.client import State
 from trioquorum.peer import run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard
 from trioquorum.peer.leader_discovery import LeaderDiscovery
 from trioquorum.peer.members import Members
 from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
 from trioquorum.pipeline import leader, service
+from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice
+from trioquorum.simulator.plan import Fault
 from trioquorum.simulator.simulation import simulate
+from trioquorum.simulator.workloads import Workload
 from trioquorum.storage import database, quarantine, snapshot_files, verdict
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.database import Database
@@ -316,19 +320,46 @@ def test_case_fails_without_its_safeguard(name, monkeypatch):
     SAFEGUARDS[name].check(monkeypatch)
 
 
+class SilentSessions(Workload):
+    """Clients that reconnect before their first request.
+
+    A deposed leader turns away any client that has seen a zxid of its successor, so only these can ask it for a session
+    that it does not know. In the other workloads that is too rare for a few seeds.
+    """
+
+    name = "silent"
+    paths = ()
+
+    async def _client(self, name):
+        await self.work(name, partial(self._reconnect_and_close, name), session_timeout_ms=1500)
+
+    async def _reconnect_and_close(self, name, client):
+        self.context.disconnect(name)
+        await self.pause()
+        while client.state is State.CONNECTING:
+            await self.pause()
+        await client.close()
+
+    def check(self, truth):
+        """Do nothing: the general checkers cover this workload."""
+
+
 @pytest.mark.nightly
 @interpreted_only
-def test_seeds_find_an_expiry_that_a_deposed_leader_reports():
-    """A client has to reach the paused leader just as it resumes, which happens in about one of fifteen seeds."""
-    settings = {"tick_time_ms": 200, "sync_limit_ticks": 2, "max_session_timeout_ms": 1500}
+def test_seeds_find_an_expiry_that_a_deposed_leader_reports(monkeypatch):
+    """A client has to reach the paused leader just before it resumes."""
+    monkeypatch.setattr(simulation, "ALL_WORKLOADS", {SilentSessions.name: SilentSessions})
+    settings = {"tick_time_ms": 200, "sync_limit_ticks": 2}
+    pauses = tuple(Fault(at_s=at_s, kind="stand_still", lasts_s=3.0, a=0.5, b=0.5, size=0.5) for at_s in (1, 5, 9))
+    world = {"groups": (), "observers": 0, "pause_s": 0.1, "delay_s": 0.005, "flush_s": 0.005}
     mutant = Mutant(
         name="expiry_without_confirmation",
         source="quorum-protocol §18",
         plant=revalidate_at_once,
         found=("a session survives a timely reconnect",),
-        seeds=150,
-        choice=Choice(peers=3, safety_s=30.0, kinds=("stand_still",), workloads=("readers",), plain=True),
-        world={"groups": (), "observers": 0, "pause_s": 1.0, "delay_s": 0.005, "flush_s": 0.005, "settings": settings},
+        seeds=10,
+        choice=Choice(peers=3, safety_s=13.0, kinds=(), workloads=(SilentSessions.name,), plain=True),
+        world=world | {"settings": settings, "faults": pauses},
     )
     with pytest.MonkeyPatch.context() as patch:
         mutant.plant(patch)
