@@ -16,6 +16,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from bench.harness import generate, machine, report as reports
 from bench.harness.results import Lines, Results
+from bench.harness.warm_up import LIMIT_S, LimitOption
 from bench.harness.workload import Workload, chosen, suites
 from bench.scenarios import distance as distances, history as searched, idle as idle_cost, memory as used_memory
 from bench.scenarios.contest import Contest, Contestants, left_out
@@ -40,7 +41,6 @@ Names = Annotated[
 ]
 Rounds = Annotated[int, typer.Option(min=1, help="Rounds; in each, all are measured, every second one backwards.")]
 Seconds = Annotated[float | None, typer.Option(min=0.1, help="Measured seconds of each load [default: its own].")]
-HeatUp = Annotated[float, typer.Option(min=0, help="Seconds of work for each ensemble before anything counts.")]
 Output = Annotated[Path | None, typer.Option(help="Append JSON lines here [default: standard output].")]
 Folder = Annotated[Path | None, typer.Option(help="Where the servers keep their data [default: the system's].")]
 
@@ -59,12 +59,12 @@ def run(
     names: Names = None,
     rounds: Rounds = 3,
     seconds: Seconds = None,
-    heat_up_s: HeatUp = 0,
+    warm_up_s: LimitOption = LIMIT_S,
     out: Output = None,
     folder: Folder = None,
 ) -> None:
     """Measure this server alone."""
-    found = _contest({Trioquorum.name: Trioquorum}, _workloads(names, seconds), rounds, heat_up_s, out, folder)
+    found = _contest({Trioquorum.name: Trioquorum}, _workloads(names, seconds), rounds, warm_up_s, out, folder)
     typer.echo(reports.overview(found))
 
 
@@ -76,7 +76,7 @@ def compare(
     ],
     rounds: Rounds = 5,
     seconds: Seconds = None,
-    heat_up_s: HeatUp = 50,
+    warm_up_s: LimitOption = LIMIT_S,
     out: Output = None,
     plain: Annotated[
         Path | None, typer.Option(exists=True, file_okay=False, help="Also measure the plain build in this checkout.")
@@ -94,14 +94,14 @@ def compare(
             contestants[other.kind.name] = other.kind
         else:
             typer.echo(missing, err=True)
-    found = _contest(contestants, _workloads(names, seconds), rounds, heat_up_s, out, folder)
+    found = _contest(contestants, _workloads(names, seconds), rounds, warm_up_s, out, folder)
     typer.echo("\n\n".join(part for part in (reports.goals(found), reports.overview(found)) if part))
 
 
 @app.command()
 def floor(names: Names = None, rounds: Rounds = 5, seconds: Seconds = None, out: Output = None) -> None:
     """Compare this server with the floor: the minimum work that any replicated log has to do."""
-    compare(names, [comparators.Name.FLOOR], rounds, seconds, heat_up_s=0, out=out)
+    compare(names, [comparators.Name.FLOOR], rounds, seconds, out=out)
 
 
 app.command()(instructions)
@@ -141,13 +141,21 @@ def profile(
 
 
 @app.command()
-def memory(out: Output = None, folder: Folder = None) -> None:
+def memory(
+    rounds: Annotated[int, typer.Option(min=1, help="Rounds for each server.")] = 3,
+    warm_up_s: LimitOption = LIMIT_S,
+    out: Output = None,
+    folder: Folder = None,
+) -> None:
     """Measure the memory per znode, watch and session, and compare with ZooKeeper if it is installed."""
     kinds = _with_java()
     with _scratch(folder) as scratch:
         lines = Lines(out)
-        lines.add({"machine": machine.description(scratch)})
-        found = {kind.name: used_memory.run(kind, scratch / kind.name, lines) for kind in kinds}
+        lines.add({"machine": comparators.describe(scratch, [kind.name for kind in kinds])})
+        found = {
+            kind.name: used_memory.run(kind, scratch / kind.name, lines, rounds=rounds, warm_up_s=warm_up_s)
+            for kind in kinds
+        }
     typer.echo(used_memory.summary(found))
 
 
@@ -155,12 +163,12 @@ def memory(out: Output = None, folder: Folder = None) -> None:
 def idle(
     rounds: Rounds = 3,
     seconds: Annotated[float, typer.Option(min=0.1, help="Idle seconds per round.")] = 10.0,
-    settle_s: Annotated[float, typer.Option(min=0, help="Idle seconds before the first round.")] = 15.0,
+    warm_up_s: LimitOption = LIMIT_S,
     folder: Folder = None,
 ) -> None:
     """Measure idle peers, cold starts and one command, next to ZooKeeper, etcd and PySyncObj."""
     with _scratch(folder) as scratch:
-        samples = idle_cost.run(idle_cost.installed(), rounds, seconds, settle_s, scratch)
+        samples = idle_cost.run(idle_cost.installed(), rounds, seconds, warm_up_s, scratch)
     Lines(None).add_samples("idle", samples)
     typer.echo(idle_cost.summary(samples))
 
@@ -205,7 +213,7 @@ def _contest(
     contestants: Contestants,
     workloads: Mapping[str, Workload],
     rounds: int,
-    heat_up_s: float,
+    warm_up_s: float,
     out: Path | None,
     folder: Path | None,
 ) -> Results:
@@ -214,13 +222,14 @@ def _contest(
         raise typer.BadParameter(generate.NO_COMPILER)
     with _scratch(folder) as scratch:
         lines = Lines(out)
-        described = machine.description(scratch) | comparators.versions(contestants)
+        described = comparators.describe(scratch, contestants)
         lines.add({"machine": described})
         for line in left_out(contestants, workloads):
             typer.echo(line, err=True)
-        contest = Contest(contestants, rounds, heat_up_s, scratch, lines)
+        contest = Contest(contestants, rounds, warm_up_s, scratch, lines)
         columns = (BarColumn(), MofNCompleteColumn(), TimeElapsedColumn(), TextColumn("{task.description}"))
-        with Progress(*columns, console=console) as progress:
+        # On a terminal, Rich would otherwise send the JSON lines to standard error.
+        with Progress(*columns, console=console, redirect_stdout=False) as progress:
             task = progress.add_task("", total=contest.total(workloads))
             contest.doing = lambda what: progress.update(task, description=what)
             contest.done = lambda: progress.advance(task)

@@ -20,6 +20,7 @@ _PROGRAMS: Final = {
     "load": f"load.c worker.c plan.c session.c {_COMMON}",
     "etcd": f"load.c etcd.c http2.c plan.c {_COMMON}",
     "watch": f"watch.c session.c {_COMMON}",
+    "relay": "relay.c wire.c",
 }
 OnLine = Callable[[str], None]
 
@@ -88,10 +89,15 @@ def _compiled() -> Path:
     if (cc := compiler()) is None:
         raise GeneratorFailed(NO_COMPILER)
     folder = Path(mkdtemp(prefix="bench-generator-"))
-    for program, sources in _PROGRAMS.items():
-        command = [cc, *COMPILER_FLAGS, "-o", str(folder / program), *sources.split()]
+    for name, sources in _PROGRAMS.items():
+        command = [cc, *COMPILER_FLAGS, "-o", str(folder / name), *sources.split()]
         subprocess.run(command, check=True, cwd=SOURCES)
     return folder
+
+
+def program_path(name: str) -> str:
+    """Return the path of one of the C programs."""
+    return str(_compiled() / name)
 
 
 def remove_compiled() -> None:
@@ -109,7 +115,7 @@ def load(job: Job, on_line: OnLine = lambda line: None, program: Literal["load",
     Raises:
         GeneratorFailed: the generator failed, or there is no C compiler.
     """
-    command = [str(_compiled() / program), *_arguments(job)]
+    command = [program_path(program), *_arguments(job)]
     return msgspec.json.decode(_run(command, on_line), type=Outcome)
 
 
@@ -120,7 +126,7 @@ def watches(ports: Sequence[int], root: str, watchers: int, rounds: int) -> list
         GeneratorFailed: the generator failed, or there is no C compiler.
     """
     settings = {"ports": _list(ports), "root": root, "watchers": watchers, "rounds": rounds}
-    command = [str(_compiled() / "watch"), *(f"{name}={value}" for name, value in settings.items())]
+    command = [program_path("watch"), *(f"{name}={value}" for name, value in settings.items())]
     return msgspec.json.decode(_run(command, lambda line: None), type=dict[str, list[float]])["last_ms"]
 
 

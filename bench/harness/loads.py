@@ -1,21 +1,25 @@
 """Loads on running ensembles (full speed, half speed and watches), and the figures of one run."""
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Final
 
 from bench.harness import generate, machine
 from bench.harness.generate import Job, OnLine, Outcome
 from bench.harness.results import percentile_ms
+from bench.harness.warm_up import JitMeter
 from bench.harness.workload import Workload
 from bench.servers.base import Servers, followers_first
 
-WARM_UP_S: Final = 1.0
+LEAD_IN_S: Final = 1.0
+"""The time that a load runs before it is measured, so that its new connections reach a steady rate."""
 FILL_DEPTH: Final = 64
 _numbers: Final = itertools.count(1)
 
 Figures = dict[str, float]
 Histogram = list[tuple[float, int]]
+Round = Callable[[], tuple[Figures, Histogram]]
+"""Runs one round of a workload on one contestant."""
 
 
 def _nobody(line: str) -> None:
@@ -42,13 +46,27 @@ class Ensemble:
         Raises:
             GeneratorFailed: a reply was wrong, or a server died.
         """
-        outcome, flushed = self._generate(workload, rate_per_s, on_line)
-        return _figures(workload, outcome, self.servers, flushed), outcome.latency_us
+        servers = self.servers
+        servers.make_ready(workload)
+        job = _job(servers, workload, self.root if workload.znodes and self.root else f"/load{next(_numbers)}")
+        job.rate = rate_per_s
+        if workload.znodes:
+            job.nodes, job.reuse = workload.znodes // workload.clients, True
+        flushes: list[int] = []
+
+        def count_flushes(line: str) -> None:
+            on_line(line)
+            if line in ("measuring", "measured"):
+                flushes.append(sum(map(servers.fsyncs, servers.processes)))
+
+        outcome, figures = run_job(servers, job, count_flushes)
+        if servers.relay is not None:
+            figures["round_trip_ms"] = servers.relay.measure_round_trip_ms()
+        return _figures(workload, outcome, servers, flushes[1] - flushes[0]) | figures, outcome.latency_us
 
     def maximum(self, workload: Workload) -> float:
         """Return the operations per second at full speed."""
-        outcome, _ = self._generate(workload, 0.0)
-        return outcome.operations / outcome.elapsed_s
+        return self.run(workload)[0]["rate_per_s"]
 
     def run_half(self, workload: Workload) -> tuple[Figures, Histogram]:
         """Find the maximum rate, then measure latency and CPU time in an open loop at half of it.
@@ -57,39 +75,40 @@ class Ensemble:
             GeneratorFailed: a reply was wrong, or a server died.
         """
         maximum_per_s = self.maximum(workload)
-        outcome, flushed = self._generate(workload, maximum_per_s / 2)
-        figures = _figures(workload, outcome, self.servers, flushed)
-        return figures | {"max_per_s": maximum_per_s}, outcome.latency_us
+        figures, latencies = self.run(workload, rate_per_s=maximum_per_s / 2)
+        return figures | {"max_per_s": maximum_per_s}, latencies
 
     def run_watches(self, workload: Workload) -> tuple[Figures, Histogram]:
-        """Measure the time to notify many watchers of one change: the median of ``times`` rounds after a
-        warm-up round.
-        """
+        """Measure the time to notify many watchers of one change: the median of ``times`` changes after the first."""
         ports, _ = _ports_and_pids(self.servers)
+        meter = JitMeter(self.servers.jvm_pids())
         times = generate.watches(ports, f"/watched{next(_numbers)}", workload.clients, workload.times + 1)
         counted = sorted(times[1:])
-        return {"last_told_ms": counted[len(counted) // 2]}, [(ms * 1000, 1) for ms in counted]
+        return {"last_told_ms": counted[len(counted) // 2], **meter.read()}, [(ms * 1000, 1) for ms in counted]
 
-    def _generate(self, workload: Workload, rate_per_s: float, on_line: OnLine = _nobody) -> tuple[Outcome, int]:
-        """Run the generator; return its outcome and the servers' total number of flushes during the measurement."""
-        self.servers.make_ready(workload)
-        job = _job(self.servers, workload, self.root if workload.znodes and self.root else f"/load{next(_numbers)}")
-        job.rate = rate_per_s
-        if workload.znodes:
-            job.nodes, job.reuse = workload.znodes // workload.clients, True
-        counts: list[int] = []
 
-        def count(line: str) -> None:
-            on_line(line)
-            if line in ("measuring", "measured"):
-                counts.append(sum(map(self.servers.fsyncs, self.servers.processes)))
+def run_job(servers: Servers, job: Job, on_line: OnLine = _nobody) -> tuple[Outcome, Figures]:
+    """Run a job. Return its outcome, and the ``jit_share`` during its measured time if the servers are JVMs.
 
-        try:
-            outcome = self.servers.load(job, count)
-        except generate.GeneratorFailed:
-            self.servers.check_alive()
-            raise
-        return outcome, counts[1] - counts[0]
+    A peer that ``on_line`` starts is not part of that share.
+    """
+    pids = servers.jvm_pids()
+    meter = JitMeter(())
+    figures: Figures = {}
+
+    def follow(line: str) -> None:
+        nonlocal meter
+        if line == "measuring":
+            meter = JitMeter(pids)
+        elif line == "measured":
+            figures.update(meter.read())
+        on_line(line)
+
+    try:
+        return servers.load(job, follow), figures
+    except generate.GeneratorFailed:
+        servers.check_alive()
+        raise
 
 
 def _ports_and_pids(servers: Servers) -> tuple[list[int], list[int]]:
@@ -110,7 +129,7 @@ def _job(servers: Servers, workload: Workload, root: str) -> Job:
         depth=workload.depth,
         value_bytes=workload.value_bytes,
         idle=workload.idle_sessions,
-        warm_up_s=WARM_UP_S,
+        warm_up_s=LEAD_IN_S,
         measure_s=workload.seconds,
     )
 
@@ -146,18 +165,3 @@ def memory(servers: Servers) -> Figures:
         "rss_mib": sum(map(machine.rss_kib, pids)) / len(pids) / 1024,
         "pss_mib": sum(map(machine.pss_kib, pids)) / len(pids) / 1024,
     }
-
-
-def heat_up(ensemble: Ensemble, seconds: float) -> Iterator[str]:
-    """Warm up the servers for ``seconds`` in total, yielding the name of each load before it runs.
-
-    A JVM is slow and uses extra CPU time until it has compiled its hot code. Loads that the servers do not support are
-    skipped.
-    """
-    shapes = [({"set": 1}, 16, 64), ({"create": 1}, 16, 64), ({"get": 1}, 200, 1), ({"get": 4, "set": 1}, 16, 64)]
-    shapes += [({"set": 1}, 200, 1)]
-    for mix, clients, depth in shapes:
-        workload = Workload(mix=mix, clients=clients, depth=depth, seconds=seconds / len(shapes))
-        if ensemble.servers.why_not(workload) is None:
-            yield " ".join(mix)
-            ensemble.run(workload)

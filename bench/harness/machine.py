@@ -1,27 +1,29 @@
-"""A description of the benchmark machine, and the CPU time and memory of processes according to the kernel."""
+"""The benchmark machine: its description, its ports, and the CPU time and memory of its processes."""
 
 import os
 import platform
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import trio
 
-from bench.servers import java
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.process.build import BUILD
 
-_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
-_UTIME_FIELD: Final = 11  # counted after the command's closing parenthesis
+_IDLE_WINDOW_S: Final = 0.5
+_IDLE_CORES_MAX: Final = 0.1
+_reserved_ports: Final[set[int]] = set()
 REPOSITORY: Final = Path(__file__).parents[2]
 
 
 def description(folder: Path) -> dict[str, Any]:
     """The machine, its load now, versions and commit; ``folder`` is where the servers keep their data."""
-    found: dict[str, Any] = {
+    return {
         "cores": os.cpu_count(),
         "cpu": _cpu_model(),
         "kernel": platform.release(),
@@ -33,9 +35,6 @@ def description(folder: Path) -> dict[str, Any]:
         "build": BUILD,
         "command": sys.argv[1:],
     }
-    if java.why_missing() is None:
-        found |= java.versions()
-    return found
 
 
 def commit(checkout: Path) -> str:
@@ -58,24 +57,49 @@ def _output(command: Sequence[str]) -> str:
     return done.stdout.strip()
 
 
+def reserve_ports(count: int) -> list[int]:
+    """Return free ports that this process has not returned before, because a server may bind its port only later."""
+    ports: list[int] = []
+    while len(ports) < count:
+        ports += set(free_ports(count - len(ports))) - _reserved_ports
+        _reserved_ports.update(ports)
+    return ports
+
+
 def cpu_s(pid: int) -> float:
-    """User and system CPU seconds of all threads of a process so far, in steps of a kernel tick (10 ms)."""
-    return _cpu_s(Path(f"/proc/{pid}/stat").read_text())
+    """Return the user and system CPU seconds of all threads of a process so far."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
 
 
 def jit_cpu_s(pid: int) -> float:
-    """The part of ``cpu_s`` that the compiler threads of a JVM have used; 0 for any other process."""
-    total = 0.0
-    for file in Path(f"/proc/{pid}/task").glob("*/stat"):
+    """Return the part of ``cpu_s`` that the compiler threads of a JVM have used.
+
+    Raises:
+        RuntimeError: the process has no compiler threads, so their share is unknown.
+    """
+    times_ns = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
         with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended.
-            stat = file.read_text()
-            total += _cpu_s(stat) if " CompilerThre)" in stat else 0.0
-    return total
+            if "CompilerThre" in (thread / "comm").read_text():
+                times_ns.append(int((thread / "schedstat").read_text().split()[0]))
+    if not times_ns:
+        raise RuntimeError(f"cannot read the CPU time of any HotSpot compiler thread in process {pid}")
+    return sum(times_ns) / 1e9
 
 
-def _cpu_s(stat: str) -> float:
-    fields = stat.rpartition(")")[2].split()
-    return (int(fields[_UTIME_FIELD]) + int(fields[_UTIME_FIELD + 1])) / _TICKS_PER_S
+def wait_idle(pids: Collection[int]) -> None:
+    """Wait until some processes have finished their background work, which would slow down the next measurement.
+
+    Raises:
+        AssertionError: the processes stay busy.
+    """
+
+    def are_idle() -> bool:
+        before_s = sum(map(cpu_s, pids))
+        time.sleep(_IDLE_WINDOW_S)
+        return sum(map(cpu_s, pids)) - before_s < _IDLE_CORES_MAX * _IDLE_WINDOW_S
+
+    wait_until("the servers are idle", are_idle)
 
 
 def rss_kib(pid: int) -> int:

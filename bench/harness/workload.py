@@ -21,15 +21,18 @@ class Goal(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A benchmark on an ensemble of ``peers`` whose links use ``transport``.
+    """A benchmark on an ensemble of ``peers`` whose links use ``transport``, with an added ``round_trip_ms``.
 
-    ``load``: ``clients`` each keep ``depth`` requests in flight for ``seconds``; ``mix`` has the weights of set, get
-    and create. ``half``: the same load, then half of the rate that it reached. ``shared``: every server runs at half
-    the slowest server's rate. ``start``: cold start until the first write, then idle memory. ``failover``: the leader
-    is killed ``times`` times. ``join``: an empty follower joins an
-    ensemble with ``znodes``. ``watches``: ``clients`` watch one znode that changes ``times`` times. ``data``: one
-    server with ``znodes`` on disk restarts, takes a snapshot and replays a log. ``waits``: ``rate`` requests per second
-    while servers with ``znodes`` take snapshots and an empty one joins.
+    - ``load``: ``clients`` each keep ``depth`` requests in flight for ``seconds``; ``mix`` has the weights of set, get
+      and create.
+    - ``half``: the same load, then half of the rate that it reached.
+    - ``shared``: every server runs at half the slowest server's rate.
+    - ``start``: cold start until the first write, then idle memory.
+    - ``failover``: the leader is killed ``times`` times, each time after the load.
+    - ``join``: an empty follower joins an ensemble with ``znodes``.
+    - ``watches``: ``clients`` watch one znode that changes ``times`` times.
+    - ``data``: one server with ``znodes`` on disk restarts, takes snapshots and replays a log.
+    - ``waits``: ``rate`` requests per second while servers with ``znodes`` take snapshots and an empty one joins.
 
     A load uses one znode per client, or random ones of ``znodes`` created beforehand, while ``idle_sessions`` only send
     pings. ``goals`` bound the ratio to ZooKeeper, ``floor_goals`` the ratio to the floor, and ``own_goals`` the figure
@@ -43,6 +46,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     depth: int = 64
     peers: int = 3
     transport: str = "tcp"
+    round_trip_ms: float = 0.0
     seconds: float = 3.0
     rate: float = 0.0
     znodes: int = 0
@@ -63,6 +67,8 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             raise ValueError("mix: positive weights of set, get and create")
         if min(self.clients, self.depth, self.peers, self.times, self.value_bytes) < 1 or self.seconds <= 0:
             raise ValueError("clients, depth, peers, times, value_bytes and seconds are at least 1, or more than 0")
+        if self.round_trip_ms and (self.round_trip_ms < 0 or self.peers == 1):
+            raise ValueError("round_trip_ms: a positive time between at least two peers")
         if self.znodes % self.clients:
             raise ValueError("znodes: a multiple of clients, so that each has as many")
 

@@ -1,14 +1,16 @@
 """Run workloads on contestants in alternating order (A B, B A), so that drift in machine speed affects all alike."""
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from bench.harness.loads import Ensemble, Figures, Histogram, heat_up
+from bench.harness.loads import Ensemble, Figures, Histogram, Round
 from bench.harness.results import Lines, Results, Run
+from bench.harness.warm_up import WarmUp
 from bench.harness.workload import Workload
 from bench.scenarios import data, lifecycle, waits
 from bench.servers.base import Servers, ZooKeepers
@@ -16,19 +18,28 @@ from bench.servers.base import Servers, ZooKeepers
 ON_ENSEMBLES: Final = ("load", "half", "shared", "watches")
 """The measures whose servers keep running across rounds, and across workloads with the same setup."""
 
+SCENARIOS: Final = {
+    "start": lifecycle.start,
+    "failover": lifecycle.failover,
+    "join": lifecycle.join,
+    "data": data.data,
+    "waits": waits.waits,
+}
+"""The other measures. Each is a context manager that prepares one contestant's servers, and yields their round."""
+
 Contestants = Mapping[str, type[Servers]]
-Setting = tuple[int, str, int, int]
+Setting = tuple[int, str, float, int, int]
 
 
 class Contest:
     """A comparison of servers. ``done`` is called after each run, and ``doing`` with a description of the
-    current one.
+    current one. ``warm_up_s`` limits the warm-up of each contestant for each workload.
     """
 
-    def __init__(self, contestants: Contestants, rounds: int, heat_up_s: float, folder: Path, lines: Lines) -> None:
+    def __init__(self, contestants: Contestants, rounds: int, warm_up_s: float, folder: Path, lines: Lines) -> None:
         self.contestants = contestants
         self.rounds = rounds
-        self.heat_up_s = heat_up_s
+        self.warm_up_s = warm_up_s
         self.done: Callable[[], None] = lambda: None
         self.doing: Callable[[str], None] = lambda what: None
         self._folder = folder
@@ -60,14 +71,14 @@ class Contest:
     def _able(self, workload: Workload) -> list[str]:
         return [name for name, kind in self.contestants.items() if kind.why_not(workload) is None]
 
-    def _in_turn(self, round_: int, workload: Workload) -> list[str]:
-        names = self._able(workload)
-        return names if round_ % 2 == 0 else names[::-1]
-
     def _make(self, name: str, folder: Path, workload: Workload) -> Servers:
         kind = self.contestants[name]
         return kind(
-            folder, workload.peers, many_clients=workload.measure != "start", transport=_transport(kind, workload)
+            folder,
+            workload.peers,
+            many_clients=workload.measure != "start",
+            transport=_transport(kind, workload),
+            round_trip_ms=workload.round_trip_ms,
         )
 
     def _zookeepers(self, name: str) -> lifecycle.Make:
@@ -85,32 +96,20 @@ class Contest:
         return self._folder / f"{self._serial}-{name}"
 
     def _run_alone(self, name: str, workload: Workload) -> None:
-        """Run a workload on new servers each time. Each contestant's first start only warms caches and is not
-        counted.
-        """
-        if workload.measure == "start":
+        """Run a workload that needs servers of its own."""
+        with ExitStack() as stack:
+            rounds: dict[str, Round] = {}
             for contestant in self._able(workload):
-                self.doing(f"{contestant}: a first start")
-                lifecycle.start(self._zookeepers(contestant), self._new_folder(contestant), workload)
-        for round_ in range(self._rounds_of(workload)):
-            for contestant in self._in_turn(round_, workload):
-                self.doing(f"{contestant}: {name}")
+                self.doing(f"{contestant}: preparing {name}")
+                scenario = SCENARIOS[workload.measure]
                 make, folder = self._zookeepers(contestant), self._new_folder(contestant)
-                times: Histogram = []
-                if workload.measure == "start":
-                    figures = lifecycle.start(make, folder, workload)
-                elif workload.measure == "failover":
-                    figures, each_s = lifecycle.failover(make, folder, workload)
-                    times = [(seconds * 1e6, 1) for seconds in sorted(each_s)]
-                elif workload.measure == "data":
-                    figures, times = data.run(make, folder, workload, data.prepare(self._folder, workload))
-                elif workload.measure == "waits":
-                    figures, times = waits.run(make, folder, workload, data.prepare(self._folder, workload))
-                else:
-                    figures = lifecycle.join(make, folder, workload)
-                self._note(name, contestant, round_, workload, figures, times)
+                rounds[contestant] = stack.enter_context(
+                    scenario(make, folder, workload, self._warm_up(contestant, name))
+                )
+            self._alternate(name, workload, rounds)
 
     def _run_on_ensembles(self, workloads: Mapping[str, Workload]) -> None:
+        """Run workloads on the same servers, so that a JVM keeps the code that it has compiled for earlier ones."""
         any_workload = next(iter(workloads.values()))
         with ExitStack() as stack:
             ensembles: dict[str, Ensemble] = {}
@@ -120,28 +119,33 @@ class Contest:
                 servers.start()
                 servers.wait_serving()
                 ensembles[name] = Ensemble(servers)
-            for name, ensemble in ensembles.items():
                 if any_workload.znodes:
                     self.doing(f"{name}: {any_workload.znodes:,} znodes")
-                    ensemble.fill(any_workload)
-                if self.heat_up_s and ensemble.servers.heats_up:
-                    for what in heat_up(ensemble, self.heat_up_s):
-                        self.doing(f"{name}: warming up, {what}")
-            rates: dict[str, float] = {}
-            for round_, name, workload in self._schedule(workloads):
-                if workload.measure == "shared" and name not in rates:
-                    self.doing(f"how much each of them can do: {name}")
-                    rates[name] = min(ensembles[it].maximum(workload) for it in self._able(workload)) / 2
-                for contestant in self._in_turn(round_, workload):
-                    self.doing(f"{contestant}: {name}")
-                    figures, histogram = _measure(ensembles[contestant], workload, rates.get(name, 0.0))
-                    self._note(name, contestant, round_, workload, figures, histogram)
-
-    def _schedule(self, workloads: Mapping[str, Workload]) -> Iterator[tuple[int, str, Workload]]:
-        for round_ in range(max(map(self._rounds_of, workloads.values()))):
+                    ensembles[name].fill(any_workload)
             for name, workload in workloads.items():
-                if round_ < self._rounds_of(workload):
-                    yield round_, name, workload
+                able = {contestant: ensembles[contestant] for contestant in self._able(workload)}
+                rate_per_s = self._shared_rate(name, workload, able) if workload.measure == "shared" else 0.0
+                rounds: dict[str, Round] = {}
+                for contestant, ensemble in able.items():
+                    self.doing(f"{contestant}: preparing {name}")
+                    round_ = partial(_measure, ensemble, workload, rate_per_s)
+                    rounds[contestant] = self._warm_up(contestant, name).prepare(round_)
+                self._alternate(name, workload, rounds)
+
+    def _shared_rate(self, name: str, workload: Workload, ensembles: Mapping[str, Ensemble]) -> float:
+        """Return half of the slowest contestant's warm rate at full speed."""
+        self.doing(f"the maximum rates for {name}")
+        rounds = (self._warm_up(it, name).prepare(partial(ensembles[it].run, workload)) for it in ensembles)
+        return min(round_()[0]["rate_per_s"] for round_ in rounds) / 2
+
+    def _warm_up(self, contestant: str, name: str) -> WarmUp:
+        return WarmUp(f"{contestant}, {name}", self.warm_up_s)
+
+    def _alternate(self, name: str, workload: Workload, rounds: Mapping[str, Round]) -> None:
+        for number in range(self._rounds_of(workload)):
+            for contestant in list(rounds)[:: -1 if number % 2 else 1]:
+                self.doing(f"{contestant}: {name}")
+                self._note(name, contestant, number, workload, *rounds[contestant]())
 
     def _note(
         self, name: str, contestant: str, round_: int, workload: Workload, figures: Figures, histogram: Histogram
@@ -176,7 +180,7 @@ def setting_of(workload: Workload) -> Setting | None:
     if workload.measure not in ON_ENSEMBLES:
         return None
     filled = (workload.znodes, workload.value_bytes) if workload.znodes else (0, 0)
-    return (workload.peers, workload.transport, *filled)
+    return (workload.peers, workload.transport, workload.round_trip_ms, *filled)
 
 
 def _transport(kind: type[Servers], workload: Workload) -> str:

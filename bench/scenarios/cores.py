@@ -58,8 +58,9 @@ class Observed(Alone):
 
     def write_files(self) -> None:
         super().write_files()
-        with (self.folder / "peers.toml").open("a") as file:
-            file.write('role = "observer"\n')  # The table of the last peer is the last.
+        for i in self.peers:
+            with self.peers_file(i).open("a") as file:
+                file.write('role = "observer"\n')  # The table of the last peer is the last.
 
     def beside(self) -> list[int]:
         return [self.processes[2].pid]

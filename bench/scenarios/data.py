@@ -2,24 +2,28 @@
 
 import re
 import shutil
+import statistics
 import subprocess
 import sys
-import time
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from bench.harness import generate, machine
+from bench.harness import machine
 from bench.harness.generate import Job
-from bench.harness.loads import Figures, Histogram
+from bench.harness.loads import Figures, Histogram, Round, run_job
 from bench.harness.results import percentile_ms
+from bench.harness.warm_up import WarmUp
 from bench.harness.workload import Workload
 from bench.scenarios.instructions.peers import TIME_MS
-from bench.scenarios.lifecycle import IDLE_S, Make, until_served
+from bench.scenarios.lifecycle import Make, until_served
 from bench.servers.base import ZooKeepers
+from tests.kit.launcher import wait_until
 from trioquorum.events import Events
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.snapshot_files import LOG, file_name, write_snapshot
@@ -37,16 +41,33 @@ SNAP_COUNT: Final = 3_000
 """The snapCount; a snapshot starts after between half this many writes and this many."""
 
 RATE_PER_S: Final = 500.0
-SNAPSHOT_TIMEOUT_S: Final = 60.0
 TAKEN: Final = re.compile(r"Snapshot taken in (\d+) ms|snapshot_taken\b.*?\bduration_ms\W+(\d+)")
 
 
-def run(make: Make, folder: Path, workload: Workload, prepared: Path) -> tuple[Figures, Histogram]:
-    """Return the figures and the ping latencies during a snapshot. ``prepared`` is the result of ``prepare``."""
-    figures, pings = _snapshot(make, folder / "snapshot", workload, prepared / "snapshot")
-    empty_s = _start(make, folder / "empty", workload, prepared / "empty", "/")
-    replay_s = _start(make, folder / "log", workload, prepared / "log", last_path(workload))
-    return figures | {"replay_per_s": workload.znodes / (replay_s - empty_s)}, pings
+@contextmanager
+def data(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> Iterator[Round]:
+    """Yield a round that returns the figures, and the ping latencies during snapshots.
+
+    One warm server takes the snapshots of all rounds. The other figures are start-up figures, from new servers.
+    """
+    prepared = prepare(folder.parent, workload)
+    with make(folder / "warm", workload) as servers:
+        servers.snapshot_every(SNAP_COUNT)
+        copy_to(servers, 1, prepared / "snapshot")
+        servers.start()
+        until_served(servers, 1, last_path(workload))
+        take_snapshots = warm_up.prepare(partial(_take_snapshots, servers, workload))
+
+        def round_() -> tuple[Figures, Histogram]:
+            figures, pings = take_snapshots()
+            start = partial(_start, make, folder / "new", workload)
+            restart_s, rss_mib = start(prepared / "snapshot", last_path(workload))
+            empty_s, _ = start(prepared / "empty", "/")
+            replay_s, _ = start(prepared / "log", last_path(workload))
+            figures |= {"restart_s": restart_s, "rss_mib": rss_mib, "replay_s": replay_s}
+            return figures | {"replay_per_s": workload.znodes / (replay_s - empty_s)}, pings
+
+        yield round_
 
 
 def _parents(workload: Workload) -> int:
@@ -65,64 +86,52 @@ def copy_to(servers: ZooKeepers, i: int, data: Path) -> None:
     shutil.copytree(data, target, dirs_exist_ok=True)
 
 
-def _start(make: Make, folder: Path, workload: Workload, data: Path, path: str) -> float:
-    """Seconds from the start to the first read of ``path``."""
+def _start(make: Make, folder: Path, workload: Workload, data: Path, path: str) -> tuple[float, float]:
+    """Return the seconds from a server's start to the first read of ``path``, and its idle RSS in MiB."""
     with make(folder, workload) as servers:
         copy_to(servers, 1, data)
         began = servers.start()
-        return until_served(servers, 1, path) - began
-
-
-def _snapshot(make: Make, folder: Path, workload: Workload, data: Path) -> tuple[Figures, Histogram]:
-    with make(folder, workload) as servers:
-        servers.snapshot_every(SNAP_COUNT)
-        copy_to(servers, 1, data)
-        began = servers.start()
-        restart_s = until_served(servers, 1, last_path(workload)) - began
-        time.sleep(IDLE_S)
+        start_s = until_served(servers, 1, path) - began
         pid = servers.pids()[1]
-        idle_mib = machine.rss_kib(pid) / 1024
-        before = len(_taken_ms(servers))
-        job = Job(
-            ports=[servers.peers[1].client],
-            pids=[pid],
-            root="/during",
-            mix=workload.mix,
-            connections=workload.clients,
-            depth=workload.depth,
-            rate=RATE_PER_S,
-            measure_s=workload.seconds,
-        )
-        outcome = generate.load(job)
-        times = _until(lambda: _taken_ms(servers)[before:])
-        (written,) = servers.data_folders(1)
-        # Another one may be under way; ZooKeeper writes it under its name.
-        size = max(file.stat().st_size for file in written.rglob("snapshot.*"))
-        return {
-            "restart_s": restart_s,
-            "rss_mib": idle_mib,
-            "snapshot_s": times[0] / 1000,
-            "snapshot_mib": size / (1 << 20),
-            "snapshot_rss_mib": machine.rss_kib(pid) / 1024,
-            "ping_p50_ms": percentile_ms(outcome.ping_us, 0.5),
-            "ping_p99_ms": percentile_ms(outcome.ping_us, 0.99),
-            "ping_max_ms": outcome.ping_us[-1][0] / 1000,
-        }, outcome.ping_us
+        machine.wait_idle([pid])
+        rss_mib = machine.rss_kib(pid) / 1024
+    shutil.rmtree(folder)
+    return start_s, rss_mib
+
+
+def _take_snapshots(servers: ZooKeepers, workload: Workload) -> tuple[Figures, Histogram]:
+    """Write at a fixed rate, which triggers snapshots, and measure their duration and the latency of pings."""
+    pid = servers.pids()[1]
+    before = len(_taken_ms(servers))
+    job = Job(
+        ports=[servers.peers[1].client],
+        pids=[pid],
+        root="/during",
+        mix=workload.mix,
+        connections=workload.clients,
+        depth=workload.depth,
+        rate=RATE_PER_S,
+        measure_s=workload.seconds,
+    )
+    outcome, jit_share = run_job(servers, job)
+    times_ms = wait_until("a snapshot is taken", lambda: _taken_ms(servers)[before:])
+    machine.wait_idle([pid])
+    (written,) = servers.data_folders(1)
+    return {
+        "snapshot_s": statistics.median(times_ms) / 1000,
+        "snapshot_mib": max(file.stat().st_size for file in written.rglob("snapshot.*")) / (1 << 20),
+        "snapshot_rss_mib": machine.rss_kib(pid) / 1024,
+        "ping_p50_ms": percentile_ms(outcome.ping_us, 0.5),
+        "ping_p99_ms": percentile_ms(outcome.ping_us, 0.99),
+        "ping_max_ms": outcome.ping_us[-1][0] / 1000,
+        **jit_share,
+    }, outcome.ping_us
 
 
 def _taken_ms(servers: ZooKeepers) -> list[int]:
     """Return the duration of each snapshot in the server's log output."""
     text = (servers.folder / "peer1.log").read_text(errors="replace")
     return [int(java or ours) for java, ours in TAKEN.findall(text)]
-
-
-def _until(found: Callable[[], list[int]]) -> list[int]:
-    deadline = time.monotonic() + SNAPSHOT_TIMEOUT_S
-    while not (result := found()):
-        if time.monotonic() > deadline:
-            raise TimeoutError("no snapshot was taken")
-        time.sleep(0.1)
-    return result
 
 
 # -- the files ---------------------------------------------------------------------------------------------------------

@@ -4,6 +4,8 @@
 
     python -m bench fresh-servers            # the three, one after the other, round by round
     python -m bench fresh-servers --many     # memory and threads over 1,000 servers in one process
+
+These are start-up figures, so ZooKeeper is not warmed up.
 """
 
 import argparse

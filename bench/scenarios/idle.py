@@ -14,12 +14,15 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from bench.harness import machine
+from bench.harness.loads import Figures
 from bench.harness.race import RETRY_S, Runner, first_write
 from bench.harness.report import number, spread, table
+from bench.harness.warm_up import JitMeter, WarmUp
 from bench.servers import etcd, java, syncobj
 from bench.servers.base import HOST, SERVING_TIMEOUT_S, Servers, Trioquorum, ZooKeepers, mode
 from tests.kit.launcher import checkout_variables
@@ -80,8 +83,10 @@ def installed() -> list[type[Servers]]:
     return [kind for kind, reason in missing.items() if reason is None]
 
 
-def run(kinds: Sequence[type[Servers]], rounds: int, seconds: float, settle_s: float, folder: Path) -> Samples:
+def run(kinds: Sequence[type[Servers]], rounds: int, seconds: float, warm_up_s: float, folder: Path) -> Samples:
     """Measure the idle systems, then commands, then cold starts. The first start warms the caches for the others.
+
+    The warm-up is idle time too, because idling is the workload. Commands and cold starts are start-up figures.
 
     Raises:
         AssertionError: a system exited.
@@ -94,9 +99,11 @@ def run(kinds: Sequence[type[Servers]], rounds: int, seconds: float, settle_s: f
             system.start()
             system.wait_serving()
         modes = [_wait_for_leader(system) for system in systems]
-        time.sleep(settle_s)
+        round_ = WarmUp("idle", warm_up_s).prepare(partial(_measure_idle, systems, seconds))
         for _ in range(rounds):
-            _measure_idle(systems, seconds, samples)
+            for name, figures in round_()[1].items():
+                for figure, value in figures.items():
+                    samples[figure][name].append(value)
         if (later := [system.modes() for system in systems]) != modes:
             raise RuntimeError(f"the roles changed while the peers were idle: from {modes} to {later}")
         flushes = count_flushes([pid for system in systems for pid in system.pids().values()], seconds, folder)
@@ -129,7 +136,7 @@ class Usage:
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._at = time.monotonic()
-        self._cpu_s = time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
+        self._cpu_s = machine.cpu_s(pid)
         self._written = machine.read_counter(Path(f"/proc/{pid}/io"), "write_bytes:")
         self._wake_ups: dict[Path, int] = {}
         for file in Path(f"/proc/{pid}/task").glob("*/status"):
@@ -148,14 +155,19 @@ class Usage:
         }
 
 
-def _measure_idle(systems: Sequence[Servers], seconds: float, samples: Samples) -> None:
+def _measure_idle(systems: Sequence[Servers], seconds: float) -> tuple[Figures, dict[str, Figures]]:
+    """Return the ``jit_share`` of the JVMs, and each system's figures as the mean of its peers."""
+    meter = JitMeter(pid for system in systems for pid in system.jvm_pids())
     before = {system.name: [Usage(pid) for pid in system.pids().values()] for system in systems}
     time.sleep(seconds)
+    jit_share = meter.read()
+    found = {}
     for system in systems:
         system.check_alive()
         peers = [usage.measure() for usage in before[system.name]]
-        for figure in peers[0]:
-            samples[figure][system.name].append(statistics.mean(peer[figure] for peer in peers))
+        found[system.name] = {figure: statistics.mean(peer[figure] for peer in peers) for figure in peers[0]}
+        found[system.name] |= jit_share if system.is_jvm else {}
+    return jit_share, found
 
 
 def count_flushes(pids: Sequence[int], seconds: float, folder: Path) -> dict[int, float]:

@@ -1,16 +1,21 @@
 """Lifecycle benchmarks: cold start, failover, and an empty follower joining."""
 
+import itertools
+import shutil
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bench.harness import wire
-from bench.harness.loads import Ensemble, Figures, memory
+from bench.harness import machine, wire
+from bench.harness.loads import Ensemble, Figures, Histogram, Round, memory
 from bench.harness.race import Runner, first_write
+from bench.harness.warm_up import JIT_SHARE, JitMeter, WarmUp
 from bench.harness.workload import Workload
-from bench.servers.base import ZooKeepers
+from bench.servers.base import ZooKeepers, followers_first
 
 IDLE_S: Final = 5.0
 JOIN_TIMEOUT_S: Final = 300.0
@@ -22,28 +27,54 @@ Make = Callable[[Path, Workload], ZooKeepers]
 """Creates the servers for a workload in a directory, without starting them."""
 
 
-def start(make: Make, folder: Path, workload: Workload) -> Figures:
-    """Measure the time from starting empty servers to the first acknowledged create, then their idle memory."""
-    with make(folder, workload) as servers:
-        began = servers.start()
-        runners = [Runner(ports.client, "first") for ports in servers.peers.values()]
-        start_s = first_write(runners, servers.check_alive) - began
-        servers.wait_serving()
-        time.sleep(IDLE_S)
-        return {"start_s": start_s, **memory(servers)}
+@contextmanager
+def start(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> Iterator[Round]:
+    """Yield a round that measures the time from starting empty servers to the first create, then their idle memory.
+
+    These are start-up figures, which have no ``jit_share``. One start that is not counted fills the file caches.
+    """
+
+    def round_() -> tuple[Figures, Histogram]:
+        with make(folder, workload) as servers:
+            began = servers.start()
+            runners = [Runner(ports.client, "first") for ports in servers.peers.values()]
+            start_s = first_write(runners, servers.check_alive) - began
+            servers.wait_serving()
+            time.sleep(IDLE_S)
+            figures = {"start_s": start_s, **memory(servers)}
+        shutil.rmtree(folder)
+        return figures, []
+
+    yield warm_up.prepare(round_)
 
 
-def failover(make: Make, folder: Path, workload: Workload) -> tuple[Figures, list[float]]:
-    """Kill and restart the leader ``times`` times; return the median failover time and each time, in seconds."""
+@contextmanager
+def failover(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> Iterator[Round]:
+    """Yield a round that kills and restarts the leader ``times`` times, and reports the median failover time.
+
+    Repeating failovers cannot warm up an ensemble, because each one replaces a JVM with a cold one. So before each
+    kill, the workload's load runs until all JVMs are warm, and ``jit_share`` is that of the last load. As in
+    production, the servers have then compiled their request path, but not their election code.
+    """
     with make(folder, workload) as servers:
         servers.start()
-        times = []
-        for number in range(workload.times):
-            modes = servers.wait_serving()
-            leader = next(i for i, mode in modes.items() if mode == "leader")
-            times.append(_kill(servers, leader, f"after{number}"))
-            servers.start(leader)
-        return {"failover_s": statistics.median(times)}, times
+        load = partial(Ensemble(servers).run, workload)
+        names = (f"after{number}" for number in itertools.count())
+
+        def round_() -> tuple[Figures, Histogram]:
+            times, shares = [], []
+            for _ in range(workload.times):
+                shares += warm_up.warm_again(load).values()
+                machine.wait_idle(servers.pids().values())
+                leader = servers.leader()
+                times.append(_kill(servers, leader, next(names)))
+                servers.start(leader)
+                servers.wait_serving()
+                machine.wait_idle(servers.pids().values())
+            figures = {"failover_s": statistics.median(times)} | ({JIT_SHARE: max(shares)} if shares else {})
+            return figures, [(seconds * 1e6, 1) for seconds in sorted(times)]
+
+        yield round_
 
 
 def _kill(servers: ZooKeepers, leader: int, name: str) -> float:
@@ -65,21 +96,35 @@ def _kill(servers: ZooKeepers, leader: int, name: str) -> float:
     return first_write(runners, servers.check_alive) - began
 
 
-def join(make: Make, folder: Path, workload: Workload) -> Figures:
-    """Measure the time from starting an empty follower until a client reads an existing znode from it."""
+@contextmanager
+def join(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> Iterator[Round]:
+    """Yield a round that measures the time from starting an empty follower until a client reads a znode from it.
+
+    The follower is starting up, so only the other servers are warm.
+    """
     with make(folder, workload) as servers:
         servers.start()
-        servers.wait_serving()
         ensemble = Ensemble(servers)
         fill_per_s = ensemble.fill(workload)
-        time.sleep(IDLE_S)
-        follower = next(i for i, mode in servers.wait_serving().items() if mode == "follower")
-        servers.kill(follower)
-        servers.wipe(follower)
         path = f"{ensemble.root}/0/n{workload.znodes // workload.clients - 1}"
-        began = servers.start(follower)
-        join_s = until_served(servers, follower, path) - began
-        return {"join_s": join_s, "fill_per_s": fill_per_s}
+
+        def round_() -> tuple[Figures, Histogram]:
+            follower = remove_follower(servers)
+            meter = JitMeter(servers.jvm_pids())
+            began = servers.start(follower)
+            join_s = until_served(servers, follower, path) - began
+            return {"join_s": join_s, "fill_per_s": fill_per_s, **meter.read()}, []
+
+        yield warm_up.prepare(round_)
+
+
+def remove_follower(servers: ZooKeepers) -> int:
+    """Kill the first follower and delete its data. Return its id when the other servers are idle."""
+    follower = followers_first(servers.wait_serving())[0]
+    servers.kill(follower)
+    servers.wipe(follower)
+    machine.wait_idle(servers.pids().values())
+    return follower
 
 
 def until_served(servers: ZooKeepers, i: int, path: str) -> float:
@@ -88,9 +133,9 @@ def until_served(servers: ZooKeepers, i: int, path: str) -> float:
     Raises:
         TimeoutError: the peer does not serve in time.
     """
-    deadline = time.perf_counter() + JOIN_TIMEOUT_S
+    began = time.perf_counter()
     patience_s = JOIN_PATIENCE_S
-    while time.perf_counter() < deadline:
+    while time.perf_counter() < began + JOIN_TIMEOUT_S:
         servers.check_alive()
         try:
             sock, _ = wire.open_session(servers.peers[i].client, timeout_s=patience_s)
@@ -98,7 +143,8 @@ def until_served(servers: ZooKeepers, i: int, path: str) -> float:
             patience_s *= 2
             continue
         except (OSError, wire.ServerRefused):
-            time.sleep(JOIN_POLL_S)
+            # Rejecting connections costs a starting server CPU time, so poll only often enough for an error of 1 %.
+            time.sleep(max(JOIN_POLL_S, (time.perf_counter() - began) / 100))
             continue
         with sock:
             sock.settimeout(JOIN_TIMEOUT_S)

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.harness import generate
+from bench.harness import generate, machine
 from bench.harness.generate import Job, Outcome
+from bench.harness.relay import Relay, calibrate_delay_us
 from bench.harness.workload import Workload
 from tests.kit import launcher
 from tests.kit.launcher import (
@@ -20,7 +21,6 @@ from tests.kit.launcher import (
     checkout_variables,
     four_letter,
     peer_table,
-    port_tables,
     serve_command,
     write_zoo_cfg,
 )
@@ -30,26 +30,36 @@ _WORD_TIMEOUT_S: Final = 5.0
 
 
 class Ports:
-    def __init__(self, client: int, quorum: int, election: int, admin: int) -> None:
-        self.client, self.quorum, self.election, self.admin = client, quorum, election, admin
+    """The ports of one peer. If there is a relay, ``relayed`` leads to ``quorum`` with a delay."""
+
+    def __init__(self, client: int, quorum: int, election: int, admin: int, relayed: int) -> None:
+        self.client, self.quorum, self.election, self.admin, self.relayed = client, quorum, election, admin, relayed
 
 
 class Servers(ServerGroup[Server], ABC):
     """A context manager for a standalone server, or an ensemble of peers 1 to ``count``; it kills them on exit.
 
-    ``many_clients`` lifts the limit on connections from one address, and ``transport`` is used for peer links. All
-    other settings are the defaults.
+    ``many_clients`` lifts the limit on connections from one address, and ``transport`` is used for peer links. With
+    a ``round_trip_ms``, the peers replicate through a relay that adds this delay. All other settings are the defaults.
     """
 
     name = ""
     transports: tuple[str, ...] = ("tcp",)
     """The transports that these servers support for peer links."""
-    heats_up = True
-    """Whether these servers get faster after a warm-up."""
+    is_jvm = False
+    """Whether these servers run on a JVM, to which the rule in ``harness/warm_up.py`` applies."""
     note = ""
     """How these servers differ from ZooKeeper under the same load; empty if they do not."""
 
-    def __init__(self, folder: Path, count: int, *, many_clients: bool = False, transport: str = "tcp") -> None:
+    def __init__(
+        self,
+        folder: Path,
+        count: int,
+        *,
+        many_clients: bool = False,
+        transport: str = "tcp",
+        round_trip_ms: float = 0.0,
+    ) -> None:
         self.folder = folder
         self.many_clients = many_clients
         self.transport = transport
@@ -58,6 +68,13 @@ class Servers(ServerGroup[Server], ABC):
         folder.mkdir(parents=True)
         for i in self.peers:
             self.peer_folder(i).mkdir()
+        routes = {ports.relayed: ports.quorum for ports in self.peers.values()}
+        self.relay = Relay(routes, calibrate_delay_us(round_trip_ms)) if round_trip_ms else None
+
+    def __exit__(self, *_: object) -> None:
+        super().__exit__()
+        if self.relay is not None:
+            self.relay.close()
 
     @classmethod
     def why_not(cls, workload: Workload) -> str | None:
@@ -85,6 +102,10 @@ class Servers(ServerGroup[Server], ABC):
         """Return a peer's working directory, which holds its data and configuration."""
         return self.folder / f"peer{i}"
 
+    def quorum_port(self, i: int, *, seen_by: int) -> int:
+        """Return the quorum port of peer ``i`` for the configuration of the peer ``seen_by``."""
+        return self.peers[i].quorum if self.relay is None or i == seen_by else self.peers[i].relayed
+
     def start(self, *ids: int) -> float:
         """Start the given peers (default: all), and return the ``time.perf_counter`` from just before the first."""
         commands = {i: self.command(i) for i in ids or self.ids}
@@ -95,6 +116,10 @@ class Servers(ServerGroup[Server], ABC):
 
     def pids(self) -> dict[int, int]:
         return {i: process.pid for i, process in self.processes.items()}
+
+    def jvm_pids(self) -> list[int]:
+        """Return the process ids of the running peers if they are JVMs, and otherwise none."""
+        return list(self.pids().values()) if self.is_jvm else []
 
     def make_ready(self, workload: Workload) -> None:
         """Prepare the servers for a load; the default does nothing."""
@@ -108,8 +133,16 @@ class Servers(ServerGroup[Server], ABC):
 class ZooKeepers(Servers):
     """Servers that speak ZooKeeper's protocol, four-letter words included."""
 
-    def __init__(self, folder: Path, count: int, *, many_clients: bool = False, transport: str = "tcp") -> None:
-        super().__init__(folder, count, many_clients=many_clients, transport=transport)
+    def __init__(
+        self,
+        folder: Path,
+        count: int,
+        *,
+        many_clients: bool = False,
+        transport: str = "tcp",
+        round_trip_ms: float = 0.0,
+    ) -> None:
+        super().__init__(folder, count, many_clients=many_clients, transport=transport, round_trip_ms=round_trip_ms)
         self.write_files()
 
     @abstractmethod
@@ -145,20 +178,26 @@ class Trioquorum(ZooKeepers):
     module: tuple[str, ...] = MODULE
     """The interpreter arguments that precede the ``trioquorum`` command line."""
 
+    def peers_file(self, i: int) -> Path:
+        """Return the path of the ``peers.toml`` of peer ``i``."""
+        return self.peer_folder(i) / "peers.toml"
+
     def write_files(self) -> None:
-        lines = ["[limits]", *(["connections_per_ip_max = 0"] if self.many_clients else []), ""]
-        for i, ports in self.peers.items():
-            quorum, election = (f"{self.transport}://{HOST}:{port}" for port in (ports.quorum, ports.election))
-            lines.append(peer_table(i, client=f"tcp://{HOST}:{ports.client}", quorum=quorum, election=election))
-        (self.folder / "peers.toml").write_text("\n".join(lines))
+        for reader in self.peers:
+            lines = ["[limits]", *(["connections_per_ip_max = 0"] if self.many_clients else []), ""]
+            for i, ports in self.peers.items():
+                links = (self.quorum_port(i, seen_by=reader), ports.election)
+                quorum, election = (f"{self.transport}://{HOST}:{port}" for port in links)
+                lines.append(peer_table(i, client=f"tcp://{HOST}:{ports.client}", quorum=quorum, election=election))
+            self.peers_file(reader).write_text("\n".join(lines))
         alone = [f"clientPort={self.peers[1].client}", f"clientPortAddress={HOST}", "maxClientCnxns=0"]
         write_zoo_cfg(self.folder / "zoo.cfg", self.peer_folder(1) / "data", alone)
 
     def snapshot_every(self, txns: int) -> None:
         with (self.folder / "zoo.cfg").open("a") as file:
             file.write(f"snapCount={txns}\n")
-        peers = self.folder / "peers.toml"
-        peers.write_text(peers.read_text().replace("[limits]\n", f"[limits]\nsnap_count = {txns}\n", 1))
+        for file in map(self.peers_file, self.peers):
+            file.write_text(file.read_text().replace("[limits]\n", f"[limits]\nsnap_count = {txns}\n", 1))
 
     def environment(self) -> dict[str, str]:
         return super().environment() | checkout_variables(self.checkout)
@@ -170,7 +209,7 @@ class Trioquorum(ZooKeepers):
         serve += ["--data-dir", str(self.peer_folder(i) / "data")]
         if len(self.peers) == 1:
             return [*serve, "--client", f"tcp://{HOST}:{self.peers[i].client}"]
-        return [*serve, "--id", str(i), "--peers", str(self.folder / "peers.toml")]
+        return [*serve, "--id", str(i), "--peers", str(self.peers_file(i))]
 
     def data_folders(self, i: int) -> list[Path]:
         return [self.peer_folder(i) / "data"]
@@ -183,8 +222,7 @@ def trioquorum_of(name: str, checkout: Path) -> type[Trioquorum]:
 
 def ports_of(count: int) -> list[Ports]:
     """Return currently free ports for ``count`` peers."""
-    tables = port_tables(range(count), 4)
-    return [Ports(*(table[i] for table in tables)) for i in range(count)]
+    return [Ports(*machine.reserve_ports(5)) for _ in range(count)]
 
 
 def mode(port: int) -> str | None:

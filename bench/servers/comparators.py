@@ -1,9 +1,11 @@
 """The servers that trioquorum can be compared with, if they are installed."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from enum import StrEnum
-from typing import Final, NamedTuple
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+from bench.harness import machine
 from bench.servers import etcd, floor, java, syncobj
 from bench.servers.base import Servers
 
@@ -33,9 +35,9 @@ COMPARATORS: Final = {
 }
 
 
-def versions(names: Iterable[str]) -> dict[str, str]:
-    """Return the versions of the comparators among ``names``."""
-    found: dict[str, str] = {}
+def describe(folder: Path, names: Collection[str]) -> dict[str, Any]:
+    """Return ``machine.description``, with the versions of the comparators among ``names``."""
+    found = machine.description(folder)
     for comparator in COMPARATORS.values():
         if comparator.kind.name in names:
             found |= comparator.versions()

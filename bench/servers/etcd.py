@@ -59,14 +59,16 @@ class Etcd(Servers):
 
     def command(self, i: int) -> list[str]:
         client, peer = (f"http://{HOST}:{port}" for port in (self.peers[i].client, self.peers[i].quorum))
+        # No peer has the id 0, and etcd requires that all peers list the same addresses.
+        advertised = {j: f"http://{HOST}:{self.quorum_port(j, seen_by=0)}" for j in self.peers}
         settings = {
             "name": f"peer{i}",
             "data-dir": str(self.peer_folder(i) / "data"),
             "listen-client-urls": client,
             "advertise-client-urls": client,
             "listen-peer-urls": peer,
-            "initial-advertise-peer-urls": peer,
-            "initial-cluster": ",".join(f"peer{j}=http://{HOST}:{ports.quorum}" for j, ports in self.peers.items()),
+            "initial-advertise-peer-urls": advertised[i],
+            "initial-cluster": ",".join(f"peer{j}={url}" for j, url in advertised.items()),
             "quota-backend-bytes": str(_QUOTA_BYTES),
         }
         return ["etcd", *(f"--{name}={value}" for name, value in settings.items())]

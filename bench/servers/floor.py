@@ -40,7 +40,6 @@ class Floor(Servers):
     """Processes that only sequence, send, flush and acknowledge writes. Peer 1 is always the leader."""
 
     name = "floor"
-    heats_up = False
     note = "no tree, no sessions, no elections, no recovery: a log in three processes, each batch flushed by each"
 
     @classmethod
@@ -58,7 +57,7 @@ class Floor(Servers):
             _compiled.cache_clear()
 
     def command(self, i: int) -> list[str]:
-        ports = str(self.peers[i].client), str(self.peers[1].quorum)
+        ports = str(self.peers[i].client), str(self.quorum_port(1, seen_by=i))
         return [str(_compiled()), str(i), str(len(self.peers)), *ports, str(self.peer_folder(i) / "log")]
 
     def mode(self, i: int) -> str | None:

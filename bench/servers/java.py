@@ -9,6 +9,7 @@ from bench.servers.base import HOST, ZooKeepers
 from tests.kit.launcher import SERVER, java_command, java_missing, package_version, write_zoo_cfg
 
 _HEAP: Final = "-Xmx1000m"  # what upstream's own start script passes
+_KEEP_COMPILER_THREADS: Final = "-XX:-UseDynamicNumberOfCompilerThreads"  # The CPU time of an ended thread is unknown.
 
 
 def why_missing() -> str | None:
@@ -28,6 +29,7 @@ class JavaZooKeeper(ZooKeepers):
     """ZooKeeper with its defaults, except for free ports and for allowing ``mntr``, which reports the flush count."""
 
     name = "java"
+    is_jvm = True
 
     def write_files(self) -> None:
         for i, ports in self.peers.items():
@@ -44,7 +46,8 @@ class JavaZooKeeper(ZooKeepers):
             if self.many_clients:
                 lines.append("maxClientCnxns=0")
             if len(self.peers) > 1:
-                lines += [f"server.{j}={HOST}:{other.quorum}:{other.election}" for j, other in self.peers.items()]
+                for j, other in self.peers.items():
+                    lines.append(f"server.{j}={HOST}:{self.quorum_port(j, seen_by=i)}:{other.election}")
             write_zoo_cfg(folder / "zoo.cfg", folder / "data", lines, i if len(self.peers) > 1 else None)
 
     def snapshot_every(self, txns: int) -> None:
@@ -54,7 +57,7 @@ class JavaZooKeeper(ZooKeepers):
 
     def command(self, i: int) -> list[str]:
         folder = self.peer_folder(i)
-        return [*java_command(folder, SERVER, jvm=[_HEAP]), str(folder / "zoo.cfg")]
+        return [*java_command(folder, SERVER, jvm=[_HEAP, _KEEP_COMPILER_THREADS]), str(folder / "zoo.cfg")]
 
     def client_command(self) -> list[str]:
         """Return the command that runs zkCli against the first peer."""

@@ -49,6 +49,8 @@ class PySyncObj(Servers):
             return "a get is a look-up in the caller's own memory"
         if workload.znodes or workload.idle_sessions:
             return "callers write a key of their own each, and have no sessions"
+        if workload.round_trip_ms:
+            return "its peers are identified by their addresses, so they cannot use a relay"
         return None
 
     def environment(self) -> dict[str, str]:

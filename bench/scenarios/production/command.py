@@ -6,21 +6,22 @@ For more than two million znodes, give ZooKeeper a larger heap, for example with
 import statistics
 import tempfile
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
 import typer
 
-from bench.harness import machine
 from bench.harness.report import number, spread, table
 from bench.harness.results import Lines
+from bench.harness.warm_up import LIMIT_S, LimitOption, WarmUp
 from bench.scenarios.production import measure
 from bench.scenarios.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
 from bench.scenarios.production.workloads import STEADY
-from bench.servers import java
+from bench.servers import comparators, java
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
@@ -36,7 +37,7 @@ class Plan(msgspec.Struct, kw_only=True):
     peers: int = 3
     rounds: int = 3
     seconds: float = 5.0
-    warm_up_s: float = 30.0
+    warm_up_s: float = LIMIT_S
     sessions: int = 10_000
     znodes: int = 1_000_000
     writes_per_s: float = 5000.0
@@ -63,14 +64,17 @@ def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, f
                     for ensemble, figures in zip(ensembles, measured, strict=True):
                         record(name, ensemble.name, round_number, figures)
                 continue
+            prepared: dict[JavaEnsemble, Callable[[], tuple[measure.Figures, None]]] = {}
+            for ensemble in ensembles:
+                warm_up = WarmUp(f"{ensemble.name}, {name}", plan.warm_up_s)
+                if name == "storm":
+                    prepared[ensemble] = partial(measure.storm, ensemble, plan.sessions, plan.seconds, warm_up)
+                else:
+                    record("fill", ensemble.name, 0, measure.fill(ensemble, plan.znodes))
+                    prepared[ensemble] = warm_up.prepare(partial(measure.join, ensemble, plan.writes_per_s))
             for round_number in range(plan.rounds):
                 for ensemble in ensembles[:: -1 if round_number % 2 else 1]:
-                    if name == "storm":
-                        record(name, ensemble.name, round_number, measure.storm(ensemble, plan.sessions))
-                        continue
-                    if round_number == 0:
-                        record("fill", ensemble.name, 0, measure.fill(ensemble, plan.znodes))
-                    record(name, ensemble.name, round_number, measure.join(ensemble, plan.writes_per_s))
+                    record(name, ensemble.name, round_number, prepared[ensemble]()[0])
     return samples
 
 
@@ -98,7 +102,7 @@ def production(
     peers: Annotated[int, typer.Option(min=1, help="Servers per ensemble.")] = 3,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds per workload.")] = 3,
     seconds: Annotated[float, typer.Option(min=0.1, help="Measured seconds per round of a steady workload.")] = 5.0,
-    warm_up_s: Annotated[float, typer.Option(min=0, help="Seconds for Java's JIT before a first round.")] = 30.0,
+    warm_up_s: LimitOption = LIMIT_S,
     sessions: Annotated[int, typer.Option(min=1, help="Sessions in the storm.")] = 10_000,
     znodes: Annotated[int, typer.Option(min=1, help="Size of the tree for join.")] = 1_000_000,
     writes_per_s: Annotated[float, typer.Option(min=1, help="Write rate during join.")] = 5000.0,
@@ -136,5 +140,5 @@ def production(
     raise_open_file_limit()
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         lines = Lines(out)
-        lines.add({"machine": machine.description(Path(folder)), "plan": plan})
+        lines.add({"machine": comparators.describe(Path(folder), [kind.name for kind in kinds]), "plan": plan})
         typer.echo(summary(run(kinds, names, plan, Path(folder), lines)))

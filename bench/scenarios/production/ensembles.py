@@ -11,7 +11,7 @@ from bench.harness import machine
 from bench.scenarios.production.client import Load
 from bench.servers.base import HOST, followers_first
 from bench.servers.java import JavaZooKeeper
-from tests.kit.launcher import checkout_variables, free_ports, serve_command
+from tests.kit.launcher import checkout_variables, serve_command
 
 TLS_MODES: Final = ("none", "clients", "peers", "all")
 
@@ -36,9 +36,10 @@ class JavaEnsemble(JavaZooKeeper):
             settings["sslQuorum"] = "true"
         if tls in ("clients", "all"):
             settings["serverCnxnFactory"] = "org.apache.zookeeper.server.NettyServerCnxnFactory"
-            taken = {port for ports in self.peers.values() for port in vars(ports).values()}
-            spare = [port for port in free_ports(5 * count) if port not in taken]
-            self._client_tls, self._secure_ports = context, dict(zip(self.peers, spare, strict=False))
+            self._client_tls, self._secure_ports = (
+                context,
+                dict(zip(self.peers, machine.reserve_ports(count), strict=True)),
+            )
         for i in self.peers:
             own = (
                 {"secureClientPort": self._secure_ports[i], "secureClientPortAddress": HOST} if self._client_tls else {}
@@ -68,7 +69,7 @@ class JavaEnsemble(JavaZooKeeper):
 
     def cpu_s(self) -> float:
         """Return the CPU time that the running peers have used together, without Java's JIT compiler."""
-        return sum(machine.cpu_s(pid) - machine.jit_cpu_s(pid) for pid in self.pids().values())
+        return sum(map(machine.cpu_s, self.pids().values())) - sum(map(machine.jit_cpu_s, self.jvm_pids()))
 
     def count_synchronizations(self) -> int:
         """Return how many synchronizations of a learner the peers have started, according to their logs."""
@@ -79,7 +80,7 @@ class OurEnsemble(JavaEnsemble):
     """This server, from ``checkout``."""
 
     name = "trioquorum"
-    heats_up = False
+    is_jvm = False
     sync_marker = b"learner_syncing"
     checkout = machine.REPOSITORY
 

@@ -3,12 +3,15 @@
 import itertools
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
+from functools import partial
 from typing import Final
 
 from bench.harness import machine
 from bench.harness.loads import memory
+from bench.harness.warm_up import JitMeter, WarmUp
+from bench.scenarios.lifecycle import remove_follower
 from bench.scenarios.production.client import Load
 from bench.scenarios.production.ensembles import JavaEnsemble
 from bench.scenarios.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
@@ -31,29 +34,47 @@ def steady(
 ) -> Iterator[list[Figures]]:
     """Run a steady workload. For each round, yield each ensemble's CPU time per unit of work, and its rate.
 
-    The ensembles take short turns, so that changes in the machine's speed affect all alike. The sessions stay open
-    throughout, because opening new ones makes Java's JIT compile parts of the load again.
+    The sessions stay open throughout, because opening new ones makes Java's JIT compile parts of the load again. A
+    round in which ZooKeeper is cold is repeated for all ensembles.
     """
+    warm_up = WarmUp(f"{JavaEnsemble.name}, {name}", warm_up_s)
     with ExitStack() as stack:
         loads: dict[JavaEnsemble, Load] = {}
-        for ensemble in sorted(ensembles, key=lambda it: not it.heats_up):  # Sessions would expire during a warm-up.
+        for ensemble in sorted(ensembles, key=lambda it: not it.is_jvm):  # Sessions would expire during a warm-up.
             loads[ensemble] = load = stack.enter_context(closing(ensemble.new_load()))
             STEADY[name](load, next(_roots))
-            load.run(warm_up_s if ensemble.heats_up else _TURN_S)
-        turns = math.ceil(seconds / _TURN_S)
-        order = list(ensembles)
-        for _ in range(rounds):
-            before = {it: (it.cpu_s(), loads[it].done) for it in ensembles}
-            busy_s = dict.fromkeys(ensembles, 0.0)
-            for _ in range(turns):
-                for ensemble in order:
-                    busy_s[ensemble] += _take_turn(loads[ensemble], seconds / turns)
-                order.reverse()
-            units = {it: loads[it].done - before[it][1] for it in ensembles}
-            yield [
-                {"CPU µs per unit": 1e6 * (it.cpu_s() - before[it][0]) / units[it], "units/s": units[it] / busy_s[it]}
-                for it in ensembles
-            ]
+            if ensemble.is_jvm:
+                warm_up.run(partial(_steady_round, {ensemble: load}, seconds))
+            else:
+                load.run(_TURN_S)
+        for number in range(rounds):
+            in_order = {it: loads[it] for it in ensembles[:: -1 if number % 2 else 1]}
+            _, measured = warm_up.measure(partial(_steady_round, in_order, seconds))
+            yield [measured[it] for it in ensembles]
+
+
+def _steady_round(loads: Mapping[JavaEnsemble, Load], seconds: float) -> tuple[Figures, dict[JavaEnsemble, Figures]]:
+    """Return the ``jit_share`` of the JVMs, and the figures of each ensemble.
+
+    The ensembles take short turns, so that changes in the machine's speed affect all alike.
+    """
+    meter = JitMeter(pid for ensemble in loads for pid in ensemble.jvm_pids())
+    before = {ensemble: (ensemble.cpu_s(), load.done) for ensemble, load in loads.items()}
+    busy_s = dict.fromkeys(loads, 0.0)
+    turns = math.ceil(seconds / _TURN_S)
+    for turn in range(turns):
+        for ensemble in list(loads)[:: -1 if turn % 2 else 1]:
+            busy_s[ensemble] += _take_turn(loads[ensemble], seconds / turns)
+    jit_share = meter.read()
+    found = {}
+    for ensemble, (cpu_s, done) in before.items():
+        units = loads[ensemble].done - done
+        found[ensemble] = {
+            "CPU µs per unit": 1e6 * (ensemble.cpu_s() - cpu_s) / units,
+            "units/s": units / busy_s[ensemble],
+        }
+        found[ensemble] |= jit_share if ensemble.is_jvm else {}
+    return jit_share, found
 
 
 def _take_turn(load: Load, seconds: float) -> float:
@@ -64,8 +85,14 @@ def _take_turn(load: Load, seconds: float) -> float:
     return time.monotonic() - began
 
 
-def storm(ensemble: JavaEnsemble, count: int) -> Figures:
-    """Kill the leader under ``count`` sessions with watches, and wait until each has reconnected or expired."""
+def storm(ensemble: JavaEnsemble, count: int, seconds: float, warm_up: WarmUp) -> tuple[Figures, None]:
+    """Kill the leader under ``count`` sessions with watches, and wait until each has reconnected or expired.
+
+    Each storm replaces a JVM with a cold one, so the ensemble first warms up with ``set``, in rounds of ``seconds``.
+    """
+    with closing(ensemble.new_load()) as load:
+        STEADY["set"](load, next(_roots))
+        jit_share = warm_up.warm_again(partial(_steady_round, {ensemble: load}, seconds))
     with closing(ensemble.new_load()) as load:
         root, sessions = next(_roots), load.open(count)
         paths = [f"{root}/{n}" for n in range(WATCHES_PER_SESSION)]
@@ -89,11 +116,14 @@ def storm(ensemble: JavaEnsemble, count: int) -> Figures:
             "expired sessions": sum(session.expired for session in sessions),
         }
     ensemble.start(leader)
-    return figures
+    return figures | jit_share, None
 
 
 def fill(ensemble: JavaEnsemble, znodes: int) -> Figures:
-    """Create about ``znodes`` znodes of 100 bytes, a thousand per parent. Return the time and the growth in memory."""
+    """Create about ``znodes`` znodes of 100 bytes, a thousand per parent. Return the time and the growth in memory.
+
+    This prepares ``join``. It runs once and without a warm-up, so its figures are not published.
+    """
     root = next(_roots)
     parents = [f"{root}-{n:06}" for n in range(max(znodes // _PER_PARENT, 1))]
     with closing(ensemble.new_load()) as load:
@@ -112,11 +142,12 @@ def fill(ensemble: JavaEnsemble, znodes: int) -> Figures:
         }
 
 
-def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
-    """Replace a follower with an empty one while writes continue at a fixed rate, and wait until it serves."""
-    follower = followers_first(ensemble.wait_serving())[0]
-    ensemble.kill(follower)
-    ensemble.wipe(follower)
+def join(ensemble: JavaEnsemble, writes_per_s: float) -> tuple[Figures, None]:
+    """Replace a follower with an empty one while writes continue at a fixed rate, and wait until it serves.
+
+    The follower is starting up, so ``jit_share`` is that of the other servers.
+    """
+    follower = remove_follower(ensemble)
     with closing(ensemble.new_load()) as load:
         root, [writer] = next(_roots), load.open(1)
         writer.call_all([create(root)])
@@ -132,6 +163,7 @@ def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
                 sent += 1
             load.call_later(_WRITE_INTERVAL_S, write_due)
 
+        meter = JitMeter(ensemble.jvm_pids())
         write_due()
         ensemble.start(follower)
         while ensemble.mode(follower) is None:
@@ -140,9 +172,12 @@ def join(ensemble: JavaEnsemble, writes_per_s: float) -> Figures:
                 raise TimeoutError(f"the follower did not join within {JOIN_TIMEOUT_S:.0f} s")
             load.run(0.1)
         took_s = time.monotonic() - began
-        return {
+        figures = {
             "s until it serves": took_s,
             "attempts": ensemble.count_synchronizations() - attempts,
             "writes/s meanwhile": load.done / took_s,
             "its RSS, MiB": machine.rss_kib(ensemble.pids()[follower]) / 1024,
+            **meter.read(),
         }
+    machine.wait_idle(ensemble.pids().values())
+    return figures, None

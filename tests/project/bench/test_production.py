@@ -17,7 +17,7 @@ pytestmark = pytest.mark.realtime
 def test_every_workload_runs_over_tls_and_no_session_expires_in_the_storm(tmp_path, monkeypatch):
     monkeypatch.setattr(workloads, "HERD_WATCHERS", 20)
     monkeypatch.setattr(workloads, "CLIENTS", 8)
-    plan = Plan(tls="all", rounds=1, seconds=0.2, sessions=40, znodes=2000, writes_per_s=200)
+    plan = Plan(tls="all", rounds=1, seconds=0.2, warm_up_s=0, sessions=40, znodes=2000, writes_per_s=200)
     samples = run([OurEnsemble], WORKLOADS, plan, tmp_path, Lines(tmp_path / "lines"))
     figures = {key: value for key, by_server in samples.items() for [value] in by_server.values()}
     assert figures.pop(("storm", "expired sessions")) == 0

@@ -1,53 +1,134 @@
-"""A benchmark's output becomes a data file, and the published tables are those of the data files."""
+"""A benchmark's output becomes a data file unless it is refused, and the tables are those of the data files."""
 
+import json
+import shlex
 import subprocess
 
 import pytest
+import typer
 
-from bench.harness import publish
+from bench.__main__ import app
+from bench.harness import data_files, publish, tables
+from bench.harness.data_files import COMPILED, JAVA, PURE, Series
+from bench.harness.workload import chosen
+
+WARM = [0.01, 0.0, 0.049]
 
 
 def cells(table):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
 
 
+def output(workload, server, **figures):
+    """Return the JSON lines of a benchmark, from the values of each figure by round."""
+    return "".join(
+        json.dumps({"workload": workload, "server": server, "figures": {figure: value}}) + "\n"
+        for figure, values in figures.items()
+        for value in values
+    )
+
+
 @pytest.mark.parametrize("page", publish.PAGES, ids=lambda page: page.parent.name)
 def test_published_tables_match_the_data_files(page):
     text = page.read_text()
-    assert publish.fill(text, publish.tables(publish.RESULTS)) == text, "run python -m bench publish"
+    assert tables.fill(text, tables.generate(publish.RESULTS)) == text, "run python -m bench publish"
 
 
 def test_every_table_has_a_place():
     text = "".join(page.read_text() for page in publish.PAGES)
-    assert [name for name in publish.tables(publish.RESULTS) if text.count(f"<!-- table: {name} -->") != 1] == []
+    assert [name for name in tables.generate(publish.RESULTS) if text.count(f"<!-- table: {name} -->") != 1] == []
+
+
+@pytest.mark.parametrize("run", [run for run, command in publish.RUNS.items() if "compiled python" in command])
+def test_command_of_a_run_is_valid_and_has_enough_rounds_of_its_published_workloads(run):
+    command, *arguments = shlex.split(publish.RUNS[run].replace("CHECKOUT", "."))[4:]
+    options = typer.main.get_command(app).commands[command].make_context(command, arguments).params
+    assert options["rounds"] >= data_files.ROUNDS_MIN
+    assert {workload for it, workload, _ in tables.PUBLISHED_ROWS if it == run} == set(options.get("names", [run]))
+    if command == "compare":
+        assert {workload.rounds for workload in chosen(options["names"]).values()} == {None}
 
 
 @pytest.mark.realtime
-def test_output_of_a_run_reaches_its_table_and_survives_a_failed_run(tmp_path, monkeypatch):
-    script = tmp_path / "benchmark.py"
-    script.write_text(
-        "from bench.harness.results import Lines\n"
-        "rates = {'trioquorum': [1, 2, 6], 'java': [4, 4, 4], 'etcd': [float('nan')]}\n"
-        "Lines(None).add_samples('set-1x1', {'rate_per_s': rates})\n"
-        "print('| a summary |')\n"
-    )
-    monkeypatch.setenv("PYTHONPATH", str(publish.machine.REPOSITORY))
-    monkeypatch.setitem(publish.RUNS, "writer", f"python {script}")
-    publish.measure("writer", [], tmp_path)
-    script.write_text("raise SystemExit(1)")
+def test_output_of_a_run_reaches_its_table_and_survives_a_failed_or_refused_run(tmp_path, monkeypatch):
+    file = tmp_path / "output"
+    ours = output("failover", "trioquorum", failover_s=[1, 2, 6]) + "| a summary |\n"
+    monkeypatch.setattr(publish, "OUTPUTS", tmp_path)
+    monkeypatch.setitem(publish.RUNS, "failover", f"cat {file}")
+    file.write_text(ours + output("failover", "java", failover_s=[4, 4, 4], jit_share=WARM))
+    publish.measure("failover", [], tmp_path)
+    file.write_text(ours + output("failover", "java", failover_s=[9, 9, 9], jit_share=[0.5, 0, 0]))
+    with pytest.raises(publish.RunRefused, match=r"50\.0%"):
+        publish.measure("failover", [], tmp_path)
+    file.unlink()
     with pytest.raises(subprocess.CalledProcessError):
-        publish.measure("writer", [], tmp_path)
-    assert cells(publish.tables(tmp_path)["throughput"])[0][1:] == ["–", "2.00", "4.00", "–", "–"]
+        publish.measure("failover", [], tmp_path)
+    assert cells(tables.generate(tmp_path)["failover"])[0][1:] == ["–", "2.00", "4.00", "–", "0.500 (0.250–1.50)"]
+    assert data_files.read(tmp_path / "failover.jsonl")[1][1].jit_share == WARM
 
 
-def test_ratio_has_its_range_by_round():
+@pytest.mark.parametrize(
+    ("server", "figures", "reason"),
+    [
+        ("java", {"failover_s": [4, 4, 4], "jit_share": [0.01, 0.05, 0.01]}, "used 5.0%"),
+        ("java", {"failover_s": [4, 4, 4], "jit_share": [0.01, 0.01]}, "unknown"),
+        ("java", {"failover_s": [4, 4, 4]}, "unknown"),
+        ("java", {"failover_s": [4, 4], "jit_share": [0.01, 0.01]}, "3 rounds are required"),
+        ("trioquorum", {"failover_s": [4, 4]}, "3 rounds are required"),
+        ("trioquorum", {"failover_s": [4, None, 4, 4]}, "not measured"),
+        ("trioquorum", {"start_s": [4, 4, 4]}, "not measured"),
+    ],
+)
+def test_refused_series_is_a_dash_if_it_is_stored(server, figures, reason, tmp_path):
+    series = data_files.parse(output("failover", server, **figures), COMPILED)
+    [refusal] = publish.find_refusals("failover", series)
+    assert reason in refusal
+    data_files.write(tmp_path / "failover.jsonl", {}, series)
+    assert set(cells(tables.generate(tmp_path)["failover"])[0][1:]) == {"–"}
+
+
+def test_only_start_up_figures_are_exempt_from_the_warm_up():
+    figures = dict.fromkeys(("restart_s", "replay_s", "snapshot_s", "ping_max_ms"), (1, 1, 1))
+    series = data_files.parse(output("data", "java", **figures, jit_share=[0.5] * 3), COMPILED)
+    assert [it.figure for it in series if it.why_refused()] == ["snapshot_s", "ping_max_ms"]
+    assert [it.figure for it in series if it.start_up and not it.jit_share] == ["restart_s", "replay_s"]
+
+
+@pytest.mark.parametrize(("measured_ms", "refused"), [(0.05, True), (0.45, False), (0.55, False), (0.8, True)])
+def test_measured_round_trip_must_be_that_of_the_workload(measured_ms, refused):
+    series = Series("set-1x1-network", "round_trip_ms", COMPILED, [measured_ms] * 3)
+    assert (series.why_refused() is not None) == refused
+
+
+def test_ratio_of_each_build_has_its_range_by_round():
     row = ("run", "workload", "figure")
-    figures = {row: {publish.COMPILED: [1, 2, 6], publish.JAVA: [4, 4, 4]}}
-    table = publish.medians(figures, "", {"label": row}, [publish.COMPILED], ratio=True)
-    assert cells(table) == [["label", "2.00", "0.500 (0.250–1.50)"]]
+    figures = {row: {COMPILED: [1, 2, 6], PURE: [8, 8, 4], JAVA: [4, 4, 4]}}
+    table = tables.medians(figures, tables.Table("", {"label": row}, [COMPILED, PURE], better=1))
+    assert cells(table) == [["label", "2.00", "8.00", "0.500 (0.250–1.50)", "2.00 (1.00–2.00)"]]
+
+
+WRITER = ("writer", "set-1x1", tables.RATE)
+EIGHT_WRITERS = ("throughput", "set-8x1", tables.RATE)
+MULTI_CPU = ("one-server", "multi-20", tables.CPU)
+
+
+@pytest.mark.parametrize(
+    ("ratios", "added"),
+    [
+        pytest.param({}, [], id="no figures"),
+        pytest.param({WRITER: (2, 2), MULTI_CPU: (0.5, 0.5)}, [], id="all won"),
+        pytest.param({WRITER: (2, 2), EIGHT_WRITERS: (0.8, 0.1), MULTI_CPU: (2, 2)}, [MULTI_CPU], id="worst loss"),
+        pytest.param({WRITER: (2, 2), MULTI_CPU: (0.5, 1.5)}, [MULTI_CPU], id="only pure Python loses"),
+        pytest.param({WRITER: (0.9, 0.7), EIGHT_WRITERS: (1.2, 1), MULTI_CPU: (0.5, 1)}, [MULTI_CPU], id="best win"),
+        pytest.param({WRITER: (0.9, 0.7), MULTI_CPU: (1.1, 2)}, [], id="all lost"),
+    ],
+)
+def test_readme_shows_a_won_and_a_lost_row(ratios, added):
+    figures = {row: {COMPILED: [compiled], PURE: [pure], JAVA: [1]} for row, (compiled, pure) in ratios.items()}
+    assert list(tables.headline_rows(figures).values()) == [*tables.HEADLINE.values(), *added]
 
 
 def test_runs_of_different_commits_are_named():
     setups = {"idle": {"commit": "a", "cores": 2}, "memory": {"commit": "b", "cores": 2}}
     expected = [["commit", "a (runs: idle)"], ["commit", "b (runs: memory)"], ["cores", "2"]]
-    assert cells(publish.setup_table(setups)) == expected
+    assert cells(tables.setup_table(setups)) == expected
