@@ -53,6 +53,14 @@ def test_new_epoch_exceeds_the_version_of_a_configuration_file(version: int, epo
     assert agreement.propose_epoch(2, 3) == epoch
 
 
+@pytest.mark.parametrize("voters", [(1, 2, 3), (1, 2)], ids=["same voters", "other voters"])
+def test_new_epoch_exceeds_the_version_of_a_recorded_server_list(voters: tuple[int, ...]) -> None:
+    """A reconfiguration with a zxid below that version would not replace the recorded list."""
+    agreement = EpochAgreement(1, config(1, 2, 3), 3, written_under=[config(*voters, version=zx("7.9"))])
+    agreement.propose_epoch(1, 3)
+    assert agreement.propose_epoch(2, 3) == 8
+
+
 def test_peer_without_an_accepted_epoch_counts_toward_quorum() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 0)
     agreement.propose_epoch(1, 0)
