@@ -14,6 +14,7 @@ from trioquorum.zab.gaps import (
     fork_zxid,
     keep_confirmed_terms,
     shared_zxid,
+    terms_differ,
     undoes,
     with_gap,
     with_rollbacks,
@@ -100,6 +101,13 @@ def test_shared_zxid(zxid, other, other_zxid, shared):
 )
 def test_only_a_leader_that_knows_the_newest_term_confirms_the_older_ones(other, terms):
     assert [gap.term for gap in keep_confirmed_terms(OWN, other)] == terms
+
+
+@pytest.mark.parametrize(("term", "forked"), [(22, False), (99, True), (0, False)], ids=["same", "other", "unknown"])
+def test_only_two_known_and_different_term_ids_prove_a_fork(term, forked):
+    other = (OWN[0], Gap(E1 + 5, E2, term=term))
+    assert terms_differ(OWN, other, E2 + 3) is forked
+    assert terms_differ(other, OWN, E2 + 3) is forked
 
 
 def test_gap_without_a_term_id_confirms_no_older_term():
