@@ -54,6 +54,7 @@ class Reachability:
         self.received_from.add(sender)
         if note.connectivity is None:
             self._without_connectivity.add(sender)
+            self.strict = False  # A strict voter would never vote for this peer, even if it is the best candidate.
         else:
             self._without_connectivity.discard(sender)
         if note.connectivity is None or note.state is not PeerState.LOOKING:
