@@ -67,11 +67,6 @@ class Reachability:
         self.received_from.clear()
         self.reports.clear()
 
-    def reset(self) -> None:
-        """Leave strict mode and discard the connectivity, when an election begins or ends."""
-        self.strict = False
-        self.new_round()
-
     def supports_strict_mode(self, view: RoundView) -> bool:
         """Return whether strict mode is possible: we vote, have no oracle, and all voters report connectivity."""
         electorate = view.electorate

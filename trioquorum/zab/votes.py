@@ -1,9 +1,7 @@
 """Votes, and the effects that ``zab/election.py`` returns for its driver to execute."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
@@ -27,7 +25,7 @@ class Vote(msgspec.Struct, frozen=True, gc=False):
     state: PeerState = PeerState.LOOKING
     version: int = 0
 
-    def agrees(self, other: Vote) -> bool:
+    def agrees(self, other: Self) -> bool:
         """Return whether both votes count towards the same result (quorum-protocol §5.2)."""
         if self.leader != other.leader:
             return False
