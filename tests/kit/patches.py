@@ -83,9 +83,11 @@ def _possible_calls(name, original, replacement):
     """
     parameters = [it for it in original.parameters.values() if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]
     required = [it for it in parameters if it.default is it.empty]
+    takes_any_keyword = any(it.kind is it.VAR_KEYWORD for it in replacement.parameters.values())
+    renamed = set() if takes_any_keyword else original.parameters.keys() - replacement.parameters.keys() - {"self"}
     for passed in (required, parameters):
         positional = [it.name for it in passed if it.kind is not it.KEYWORD_ONLY]
-        keywords = (it for it in positional if it not in replacement.parameters and _is_passed_by_keyword(name, it))
+        keywords = (it for it in positional if it in renamed and _is_passed_by_keyword(name, it))
         count = next(map(positional.index, keywords), len(positional))
         yield positional[:count], {it.name: None for it in passed[count:]}
 
@@ -105,7 +107,9 @@ def _is_used(owner, name, *, anywhere=False):
     if name.startswith("__"):
         return True
     home = Path(inspect.getfile(owner))
-    files = chain([home], _files_with(name))
+    # Parsing is most of the cost, so skip the files that cannot contain such a read.
+    texts = (name, owner.__name__.rpartition(".")[2]) if isinstance(owner, ModuleType) else (f".{name}",)
+    files = chain([home], _files_with(name) if anywhere else _files_with(*texts))
     reads = ((node, file) for file in files for node in _reads(file).get(name, ()))
     return any(anywhere or _may_look_in(owner, node, file, file == home) for node, file in reads)
 
