@@ -73,6 +73,10 @@ class LeaderStage:
     def round(self) -> str:
         return "a round starts" if self.leader.start_round() else "no round starts"
 
+    def flight(self) -> str:
+        number = self.leader.unconfirmed_round
+        return f"round {number} is in flight" if number else "no round is in flight"
+
     def pinged(self, *sids: str) -> str:
         for sid in sids:
             self.leader.pinged(int(sid))

@@ -43,6 +43,10 @@ def test_time_to_quorum_with_groups() -> None:
     assert time_to_quorum(config, 1, {2: 0.1, 3: 0.2, 4: 0.3}) == 0.3
 
 
+def test_time_to_quorum_of_a_single_voter_is_zero() -> None:
+    assert time_to_quorum(QuorumConfig(members([1])), 1, {}) == 0.0
+
+
 def leader(config=FIVE, synced=(2, 3, 4, 5), **state):
     return LeaderReport(1, config, tick_s=1.0, sync_limit_ticks=5, synced=frozenset(synced), **state)
 
@@ -52,6 +56,29 @@ TROUBLED = {
     Trouble.NO_CAPACITY: {"shortage": "memory"},
     Trouble.SLOW: {"delay": Delay(flush_s=1.0)},
 }
+
+
+@pytest.mark.parametrize(
+    ("log", "hangs"),
+    [
+        (LogReport(flush_s=4.9), False),
+        (LogReport(flush_s=5.0), True),
+        (LogReport(flush_s=0.4, half_full=True), False),
+        (LogReport(flush_s=0.5, half_full=True), True),
+        (LogReport(flush_s=1.9, flush_bytes=20_000_000, half_full=True), False),
+        (LogReport(flush_s=2.0, flush_bytes=20_000_000, half_full=True), True),
+        (LogReport(flush_s=5.0, flush_bytes=900_000_000, half_full=True), True),
+    ],
+)
+def test_flush_timeout_is_sync_limit_and_shorter_once_the_queue_is_half_full(log, hangs):
+    """With a half-full queue, a flush gets half a tick, or the time that a healthy disk needs for its size."""
+    assert QuerySchedule().observe(0, leader(log=log)) is (Trouble.HUNG_LOG if hangs else None)
+
+
+@pytest.mark.parametrize(("voters", "expected"), [([1], None), ([1, 2], None), ([1, 2, 3], Trouble.HUNG_LOG)])
+def test_hung_log_is_a_trouble_only_if_the_other_voters_are_a_quorum(voters, expected):
+    report = leader(QuorumConfig(members(voters)), synced=voters[1:], **TROUBLED[Trouble.HUNG_LOG])
+    assert QuerySchedule().observe(0, report) is expected
 
 
 def test_slowness_requires_consecutive_slow_ticks() -> None:
@@ -131,6 +158,8 @@ def test_leader_stays_if_its_trouble_ended_during_the_query(trouble):
     [
         (1.0, {2: 0.25, 3: 0.01}, 3),
         (1.0, {2: 0.01, 3: 0.01}, 3),
+        (1.0, {2: 0.25, 3: 0.9}, 2),
+        (1.0, {2: 0.0, 3: 0.9}, 2),
         (1.0, {2: 0.26, 3: 0.9}, None),
         (1.0, {2: 1.0, 3: 1.0}, None),
         (1.0, {}, None),
@@ -139,6 +168,12 @@ def test_leader_stays_if_its_trouble_ended_during_the_query(trouble):
 def test_successor_must_be_much_faster(own: float, others: dict[int, float], expected: int | None) -> None:
     replies = {sid: FollowerReport(7, delay_s, has_capacity=True) for sid, delay_s in others.items()}
     assert decide(Trouble.SLOW, leader(delay=Delay(own)), replies) == (expected or Verdict.STAY)
+
+
+@pytest.mark.parametrize(("trouble", "expected"), [(Trouble.SLOW, 2), (Trouble.HUNG_LOG, 3), (Trouble.NO_CAPACITY, 3)])
+def test_successor_is_the_fastest_for_a_slow_leader_and_otherwise_has_the_longest_log(trouble, expected):
+    replies = {2: FollowerReport(7, 0.01, True), 3: FollowerReport(9, 0.1, True), 4: FollowerReport(8, 0.05, True)}
+    assert decide(trouble, leader(**TROUBLED[trouble]), replies) == expected
 
 
 @pytest.mark.parametrize(("delay_s", "expected"), [(0.499, Verdict.STAY), (0.5, 2)])
@@ -162,6 +197,7 @@ def stalls(*ends: float, length: float = 1.0) -> Stalls:
         ((1, 4, 7), 14, 1.0),
         ((1, 4, 7), 14.1, 0.0),
         ((1, 15, 29), 29, 1.0),
+        ((1, 15, 30), 30, 1.0),
         ((1, 16, 31), 31, 0.0),
         ((1, 100, 103, 106), 106, 1.0),
     ],
