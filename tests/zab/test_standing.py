@@ -122,6 +122,7 @@ def test_read_only_clients_are_served_only_from_a_tree_that_existed(standing, re
     [
         pytest.param({"snapshot_zxid": zx("1.5")}, "1.3", id="a complete replica trusts its origin file"),
         pytest.param({"snapshot_zxid": zx("1.5"), "loss": LOSS}, "1.5", id="without a log the snapshot counts"),
+        pytest.param({"snapshot_end": zx("1.6"), "loss": LOSS}, "1.6", id="so do the writes during the snapshot"),
         pytest.param({"snapshot_zxid": zx("1.2"), "loss": LOSS}, "1.3", id="an older snapshot does not"),
         pytest.param({"snapshot_zxid": zx("2.0"), "loss": LOSS}, "1.3", id="an epoch's start is no transaction"),
         pytest.param({"last_zxid": zx("1.2"), "loss": LOSS}, "1.2", id="lost transactions are not protected"),
@@ -199,6 +200,7 @@ def test_replica_follows_a_leader_that_has_its_committed_transactions(standing, 
         "older epoch than a short log's": (SHORT, leader(1, "0"), "has served in epoch 2"),
         "older epoch than damaged files'": (DAMAGED, leader(1, "0"), "has served in epoch 2"),
         "shorter log": (MEMBER, leader(3, "2.4"), "its log ended at 0x200000004 when it was elected"),
+        "shorter log than a torn snapshot's": (TORN, leader(3, "2.6"), "its log ended at 0x200000006"),
         "fork in an earlier epoch": (
             MEMBER,
             leader(4, "3.8", gap("2.4", "3.0"), gap("3.8", "4.0")),

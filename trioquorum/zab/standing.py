@@ -107,7 +107,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
         if self.damaged_up_to is not None:
             return self.committed
         # ``origin`` may lag a little. Where the log is lost, the snapshot is the better witness.
-        snapshot = self.snapshot_zxid if self.loss and zxid_counter(self.snapshot_zxid) else 0
+        snapshot = max(filter(zxid_counter, (self.snapshot_zxid, self.snapshot_end)), default=0) if self.loss else 0
         return min(max(self.committed, snapshot), self.last_zxid)
 
     @property
