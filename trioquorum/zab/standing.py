@@ -18,7 +18,7 @@ replica is an incomplete one whose files cannot be loaded. It runs with an empty
 until a leader sends a snapshot ("Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
 
 What must never happen: an ensemble continues without a transaction that some file shows to be committed, unless an
-operator has said so.
+operator has said so. Fragments in a fuzzy snapshot do not count if no voter has the log that makes them exact (§21.1).
 """
 
 from collections.abc import Mapping, Sequence, Set as AbstractSet
