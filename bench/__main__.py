@@ -59,7 +59,7 @@ def run(
     names: Names = None,
     rounds: Rounds = 3,
     seconds: Seconds = None,
-    warm_up_s: LimitOption = LIMIT_S,
+    warm_up_s: LimitOption = 0,
     out: Output = None,
     folder: Folder = None,
 ) -> None:
@@ -101,7 +101,7 @@ def compare(
 @app.command()
 def floor(names: Names = None, rounds: Rounds = 5, seconds: Seconds = None, out: Output = None) -> None:
     """Compare this server with the floor: the minimum work that any replicated log has to do."""
-    compare(names, [comparators.Name.FLOOR], rounds, seconds, out=out)
+    compare(names, [comparators.Name.FLOOR], rounds, seconds, warm_up_s=0, out=out)
 
 
 app.command()(instructions)
