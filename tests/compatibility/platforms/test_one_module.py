@@ -31,7 +31,8 @@ FORBIDDEN = re.compile(
 )
 
 LINUX_ONLY = {
-    "polling/backends.py": r"select\.(epoll|EPOLLIN)",
+    "polling/backends.py": r"select\.epoll",
+    "polling/nested_epoll.py": r"select\.(epoll|EPOLLIN)",
     "process/huge_pages.py": r"ctypes\.CDLL",
     # The configuration rejects client_processes on other systems.
     "server/io_workers/process.py": r".*",
