@@ -47,6 +47,7 @@ MODULES: Final = (
     "trioquorum/pipeline/slices.py",
     "trioquorum/pipeline/throttling.py",
     "trioquorum/polling/dispatch.py",
+    "trioquorum/polling/nested_epoll.py",
     "trioquorum/server/connection.py",
     "trioquorum/server/io_workers/process.py",
     "trioquorum/server/io_workers/records.py",
