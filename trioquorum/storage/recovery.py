@@ -134,7 +134,8 @@ class Recovery:
         self.txn_log.keep_tail = partial(quarantine_tail, self._disk, self._log_disk)
         if recover:
             await self.txn_log.recover()
-        self.log_writer = LogWriter(self.txn_log, limits, events, self._slow_flush_ms)
+        clock = trio.lowlevel.current_clock().current_time
+        self.log_writer = LogWriter(self.txn_log, limits, events, self._slow_flush_ms, clock)
         self.applier = self._new_applier(events)
 
     def _new_applier(self, events: Events) -> Applier:
