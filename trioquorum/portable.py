@@ -162,9 +162,9 @@ class _DescriptorWakeup:
 class _SocketWakeup:
     """Windows can poll only sockets."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, blocking: bool) -> None:
         self._reader, self._writer = socket.socketpair()
-        self._reader.setblocking(False)
+        self._reader.setblocking(blocking)
         self._writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.fd = self._reader.fileno()
 
@@ -182,16 +182,19 @@ class _SocketWakeup:
         self._writer.close()
 
 
-def new_wakeup() -> Wakeup:
-    """Create a ``Wakeup`` from an eventfd, a pipe or a socket pair, whichever is the best available."""
+def new_wakeup(*, blocking: bool = False) -> Wakeup:
+    """Create a ``Wakeup`` from an eventfd, a pipe or a socket pair, whichever is the best available.
+
+    A ``blocking`` one wakes a thread: ``clear`` waits until the flag is set, and ``set`` may be repeated.
+    """
     if sys.platform == "win32":
-        return _SocketWakeup()
+        return _SocketWakeup(blocking=blocking)
     if hasattr(os, "eventfd"):
-        fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        fd = os.eventfd(0, os.EFD_CLOEXEC | (0 if blocking else os.EFD_NONBLOCK))
         return _DescriptorWakeup(fd, fd)
     ends = os.pipe()
     for end in ends:
-        os.set_blocking(end, False)
+        os.set_blocking(end, blocking)
     return _DescriptorWakeup(*ends)
 
 

@@ -17,7 +17,6 @@ found before any flush is ``DiskFull``, from which a peer recovers.
 import errno
 from collections.abc import Callable
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
@@ -34,8 +33,8 @@ class NowaitFile:
     """An append-only file whose flushes complete without a task waiting for them.
 
     The descriptor ``done`` becomes readable when the flush begun by ``start_write`` completes, until ``finish_write``.
-    ``size`` is the number of durable bytes. ``jobs`` is the queue of the thread that runs ``flush_all``. See
-    ``RealDisk`` for the other arguments.
+    ``size`` is the number of durable bytes. ``submit`` passes the file to the log thread. See ``RealDisk``
+    for the other arguments.
     """
 
     def __init__(
@@ -43,7 +42,7 @@ class NowaitFile:
         path: Path,
         fd: int,
         at: int,
-        jobs: "SimpleQueue[NowaitFile | None]",
+        submit: "Callable[[NowaitFile], None]",
         *,
         force_sync: bool,
         flushing_write: int,
@@ -57,7 +56,7 @@ class NowaitFile:
         self.done = self.wakeup.fd
         self._path = path
         self._fd = fd
-        self._jobs = jobs
+        self._submit = submit
         self._system = system
         self._force_sync = force_sync
         self._flushing_write = flushing_write
@@ -89,7 +88,7 @@ class NowaitFile:
             raise DiskFailed(f"{self._path} failed earlier and accepts no more writes")
         self._flushed = False
         self._data, self._make = data, make
-        self._jobs.put(self)
+        self._submit(self)
 
     def finish_write(self) -> None:
         """Complete the write in flight, once ``done`` is readable.
@@ -155,12 +154,6 @@ class NowaitFile:
         finally:
             self._system.close(fd)
             self.wakeup.close()
-
-
-def flush_all(jobs: "SimpleQueue[NowaitFile | None]") -> None:
-    """Main loop of the log thread: flush each queued file until None arrives."""
-    while (file := jobs.get()) is not None:
-        file.flush()
 
 
 def write(fd: int, data: bytes, at: int, flags: int = 0, system: System = SYSTEM) -> None:
