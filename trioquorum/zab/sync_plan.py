@@ -162,9 +162,8 @@ class _PlanBuilder:
         plan = self.plan = self.plan or self._start_at(
             records[position][0], records[position - 1][0] if position else -1
         )
-        first = _index_after(records, self.reached)
-        if plan is not None and first < end:
-            plan.proposals += records[first:end]
+        if plan is not None:
+            plan.proposals += records[_index_after(records, self.reached) : end]
             plan.current = self.reached = records[end - 1][0]
 
     def _start_at(self, zxid: int, before: int) -> SyncPlan | None:
