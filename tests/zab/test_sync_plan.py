@@ -32,6 +32,17 @@ def test_log_is_used_when_small_relative_to_snapshot(log: int, snapshot: int, fa
     assert log_size_usable(log, snapshot, factor) is usable
 
 
+@pytest.mark.parametrize("snapshot", [0, 100])
+def test_negative_size_factor_disables_the_log_even_without_a_snapshot(snapshot):
+    assert not log_size_usable(1, snapshot, -1)
+
+
+@pytest.mark.parametrize(("force_snapshot", "expected"), [(False, [1, 2]), (True, [])])
+def test_log_is_read_only_if_it_may_avoid_a_snapshot(force_snapshot, expected):
+    view = SyncView(last_processed=4, committed=[(3, payload(3)), (4, payload(4))], force_snapshot=force_snapshot)
+    assert [peer for peer in (-1, 1, 2, 3, 4, 5) if should_read_log(peer, view)] == expected
+
+
 @pytest.mark.parametrize(
     ("disk", "reason"),
     [
