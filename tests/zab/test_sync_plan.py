@@ -40,7 +40,7 @@ def test_negative_size_factor_disables_the_log_even_without_a_snapshot(snapshot)
 @pytest.mark.parametrize(("force_snapshot", "expected"), [(False, [1, 2]), (True, [])])
 def test_log_is_read_only_if_it_may_avoid_a_snapshot(force_snapshot, expected):
     view = SyncView(last_processed=4, committed=[(3, payload(3)), (4, payload(4))], force_snapshot=force_snapshot)
-    assert [peer for peer in (-1, 1, 2, 3, 4, 5) if should_read_log(peer, view)] == expected
+    assert [peer for peer in range(-1, 6) if should_read_log(peer, view)] == expected
 
 
 @pytest.mark.parametrize(

@@ -94,8 +94,8 @@ def log_size_usable(log_bytes: int, snapshot_bytes: int, size_factor: float) -> 
 
 def should_read_log(peer_zxid: int, view: SyncView) -> bool:
     """Return whether reading the log on disk could avoid a snapshot for a learner at ``peer_zxid``."""
-    # −1 marks a learner with untrusted data, which has no position in any log.
-    return not view.force_snapshot and peer_zxid not in (-1, view.last_processed) and peer_zxid < view.bounds[0]
+    # A learner with untrusted data (−1) or without data (0) is sent a snapshot, whatever the log holds.
+    return not view.force_snapshot and peer_zxid not in (-1, 0, view.last_processed) and peer_zxid < view.bounds[0]
 
 
 def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | SnapshotReason | None = None) -> SyncPlan:
