@@ -4,8 +4,8 @@ For each reply, anyio registers and unregisters the socket on asyncio, and makes
 cannot send without suspending, so each request would wake a task. anyio still opens and closes the connection, and does
 all I/O for TLS, for custom streams, and for asyncio on Windows, whose default loop does not report readiness.
 
-Without this module, a single asyncio task is slower than with aiozk (``bench/clients.py``). On asyncio it relies on
-anyio's transport not reading by itself; ``tests/client/test_direct_io.py`` checks that with the supported versions.
+Without this module, a single asyncio task is slower than with aiozk (the ``clients`` benchmark). On asyncio it relies
+on anyio's transport not reading by itself; ``tests/client/test_direct_io.py`` checks that with the supported versions.
 """
 
 from __future__ import annotations
