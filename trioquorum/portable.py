@@ -157,6 +157,7 @@ class _DescriptorWakeup:
     def close(self) -> None:
         for fd in {self.fd, self._writer}:
             os.close(fd)
+        self._writer = -1  # A late ``set`` must fail instead of writing to a file that has reused the number.
 
 
 class _SocketWakeup:

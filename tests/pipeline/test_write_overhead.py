@@ -84,3 +84,10 @@ async def test_write_path_reads_the_clock_without_trios_wrappers(autojump_clock)
         finally:
             sys.setprofile(None)
     assert not callers
+
+
+def test_closed_wakeup_does_not_write_to_the_file_that_reuses_its_descriptor(tmp_path):
+    wakeup = portable.new_wakeup(blocking=True)
+    wakeup.close()
+    with (tmp_path / "file").open("wb"), pytest.raises(OSError, match=r"Bad file descriptor|not a socket"):
+        wakeup.set()
