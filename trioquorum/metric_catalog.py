@@ -46,7 +46,7 @@ CATALOG: Final = EVENT_METRICS | {
     "ack_latency": Metric(
         SUMMARY,
         "Milliseconds from a proposal to the ACK of the follower in the label `key`, which identifies a slow follower."
-        " Measured up to ten times a second; only `_count` and `_sum`",
+        " Measured up to ten times a second; `/metrics` has only `_count` and `_sum`",
     ),
     "approximate_data_size": Metric(GAUGE, "Bytes of all paths and data"),
     "audit_records_dropped": Metric(

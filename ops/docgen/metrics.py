@@ -24,7 +24,7 @@ ZooKeeper's diagnostic command `mntr` reports the same metrics with the prefix `
 `process_` or `trioquorum_`. It spells the parts of a summary as `zk_cnt_NAME`, `zk_avg_NAME` and so on.
 
 Latency quantiles cover the last 1,000 requests that the server could not answer immediately, such as writes. While a
-server is not serving clients, as during an election, it omits the metrics about its znodes and its role.
+server is not serving clients, as during an election, `/metrics` omits some metrics, and `mntr` omits nearly all.
 """
 
 HEADINGS: Final = {GAUGE: "Gauges", COUNTER: "Counters", SUMMARY: "Summaries", TEXT: "Text, only in `mntr`"}

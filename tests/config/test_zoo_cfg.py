@@ -364,7 +364,7 @@ def test_loopback_client_address_conflicts_only_on_same_host(load: Loader, tmp_p
         ("trioquorum.election_settle_ms=0", "zoo.cfg:11: trioquorum.election_settle_ms is 0; it must be at least 1"),
         (
             "fastleader.minNotificationInterval=9\nfastleader.maxNotificationInterval=8",
-            "zoo.cfg:11: fastleader.minNotificationInterval is above fastleader.maxNotificationInterval; swap them",
+            "zoo.cfg:11: fastleader.minNotificationInterval is above fastleader.maxNotificationInterval; lower the min",
         ),
         ("DigestAuthenticationProvider.superDigest=s", "zoo.cfg:11: DigestAuthenticationProvider.superDigest is not "),
         ("DigestAuthenticationProvider.digestAlg=X", "zoo.cfg:11: DigestAuthenticationProvider.digestAlg is 'X'; use"),

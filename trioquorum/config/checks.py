@@ -36,7 +36,7 @@ def check(config: ServerConfig, source: str) -> None:
             f"({config.max_session_timeout_ms} ms); lower one or raise the other"
         )
     if config.election_resend_ms_min > config.election_resend_ms_max:
-        raise ConfigError(f"{source}: election_resend_ms_min is above election_resend_ms_max; swap them")
+        raise ConfigError(f"{source}: election_resend_ms_min is above election_resend_ms_max; lower the minimum")
     if config.limits.epoch_txns_max > Limits().epoch_txns_max:
         raise ConfigError(f"{source}: limits.epoch_txns_max is above {Limits().epoch_txns_max}; lower it")
     if config.limits.client_frame_bytes_max > REQUEST_BYTES_MAX:
