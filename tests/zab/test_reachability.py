@@ -66,18 +66,17 @@ def test_report_is_dropped_when_its_sender_settles_or_stops_reporting(connectivi
     assert links.received_from == {1, 3}
 
 
-@pytest.mark.parametrize(("begin", "stays_strict"), [(Reachability.new_round, True), (Reachability.reset, False)])
-def test_new_round_discards_connectivity_and_only_a_new_election_ends_strict_mode(begin, stays_strict):
+def test_new_round_discards_connectivity_but_stays_in_strict_mode():
     links = reachability({1: report(), 3: report()}, strict=True)
-    begin(links)
+    links.new_round()
     assert not links.reports
     assert not links.received_from
-    assert links.strict is stays_strict
+    assert links.strict
 
 
 def test_zookeeper_voter_disables_strict_mode_until_it_is_replaced_or_removed():
     links = reachability({1: report(), 5: ZOOKEEPER})
-    links.reset()
+    links.new_round()
     assert not links.supports_strict_mode(view())
     assert links.supports_strict_mode(view(voters=config(1, 2, 3)))
     receive(links, 5, report())
