@@ -23,7 +23,6 @@ MANY_SEEDS = frozenset(
         "newleader_overtakes_the_history",
         "observers_counted_in_the_agreement",
         "sync_leaves_a_transaction_out",
-        "truncation_takes_the_file_that_begins_with_the_last_one_kept",
     )
 )
 """Bugs that take more than five seconds to find."""

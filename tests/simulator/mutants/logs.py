@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_only
+from trioquorum.simulator.plan import Fault
+from trioquorum.simulator.workloads.base import CLIENTS
 from trioquorum.storage import snapshot_files
 from trioquorum.storage.disk import AppendFile, Disk
 from trioquorum.storage.txn_log import TxnLog
@@ -93,6 +95,27 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     patch.setattr(TxnLog, "recover", resumed)
 
 
+WRITERS: Final = ("register", "bank")
+
+
+def _force_truncation(at_s: float) -> list[Fault]:
+    """Return faults that make the leader truncate its log to a transaction that none of its snapshots contains.
+
+    The leader crashes while its links have a latency of one second. It alone has the proposals of the last second, and
+    it has not committed those of the second before, which its followers have. The clients are cut off until it has
+    rejoined, because it would get SNAP instead of TRUNC once its successor has committed a write.
+    """
+    crash_s, clients = at_s + 4.0, CLIENTS * len(WRITERS)
+    return [
+        Fault(at_s=at_s, kind="far_peer", lasts_s=4.0, a=0.0, b=0.0, size=0.95),
+        Fault(at_s=crash_s, kind="crash", lasts_s=2.0, a=0.0, b=0.0, size=0.0),
+        *(
+            Fault(at_s=crash_s, kind="cut_client", lasts_s=3.0, a=(client + 0.5) / clients, b=0.0, size=0.0)
+            for client in range(clients)
+        ),
+    ]
+
+
 @mutant(
     "disk-format §5",
     "history first, then currentEpoch",
@@ -100,11 +123,12 @@ def log_that_never_began_goes_on_without_a_header(patch: pytest.MonkeyPatch) -> 
     "the log first, then ACK",
     "a learner applies only commits",
     DIGESTS,
-    seeds=40,
+    seeds=4,
     pause_s=1.0,  # A log file is begun once a second at most: it should hold few transactions.
-    kinds=("overtaken", "overtaken", "void_promise"),
-    workloads=("register", "bank"),
-    safety_s=20.0,
+    faults=tuple(fault for at_s in (2.0, 12.0, 22.0, 32.0, 42.0) for fault in _force_truncation(at_s)),
+    workloads=WRITERS,
+    safety_s=52.0,
+    settings={"tick_time_ms": 2000, "sync_limit_ticks": 5},  # The leader must keep its followers despite the latency.
     limits={"snap_count": 2, "committed_log_txns_max": 500},
 )
 def truncation_takes_the_file_that_begins_with_the_last_one_kept(patch: pytest.MonkeyPatch) -> None:
