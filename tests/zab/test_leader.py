@@ -69,7 +69,7 @@ def test_early_commit_is_disabled_during_reconfig() -> None:
 
 
 def test_leader_that_has_handed_over_in_a_reconfig_allows_no_early_commit() -> None:
-    """A leader whose address changes is still one of three voters, but commits nothing after the change (§19.4)."""
+    """A leader whose address changes is still a voter, but commits nothing after the change (quorum-protocol §19.4)."""
     moved = Member(1, "memory://elsewhere", "memory://election1")
     leader = leader_with_decided_reconfig(config(1, 2, 3), [moved, *members(2, 3)])
     leader.activate()

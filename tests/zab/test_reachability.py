@@ -1,4 +1,4 @@
-"""Which candidates reach a quorum, and whose history a voter copies, given the votes that it has received (§5.3).
+"""Which candidates reach a quorum, and whose history a voter copies (quorum-protocol §5.3).
 
 The local peer is always 2, of the voters 1 to 5. Unless a test says otherwise, every history ends at zxid 1.5.
 """

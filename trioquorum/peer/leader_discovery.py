@@ -1,4 +1,4 @@
-"""The discovery phase of a leader's term: agreeing with a quorum on a new epoch (quorum-protocol §7.1).
+"""The discovery phase of a term: agreeing with a quorum on a new epoch (quorum-protocol §7.1; ZooKeeper: Leader).
 
 ``EpochAgreement`` (``zab/handshake.py``) counts the replies and decides; ``LeaderDiscovery`` adds the waits and their
 timeouts. ``Leading`` (``peer/leading.py``) creates one for each term, and writes the epochs to disk between its steps.

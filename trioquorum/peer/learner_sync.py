@@ -1,4 +1,4 @@
-"""Brings a leader's learners up to date, and joins them to the broadcast (quorum-protocol §9, §10).
+"""Brings learners up to date, and joins them to the broadcast (quorum-protocol §9, §10; ZooKeeper: LearnerHandler).
 
 ``Leading`` (``peer/leading.py``) creates a ``LearnerSync`` with its service, and each learner's task calls
 ``synchronize``. Clients continue to write meanwhile, yet the learner must receive every transaction exactly once:

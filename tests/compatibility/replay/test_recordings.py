@@ -7,7 +7,8 @@ from typing import Final
 import pytest
 
 TESTS: Final = Path(__file__).parents[2]
-FOLDERS: Final = sorted(path for name in ("recorded", "vectors", "ensembles") for path in TESTS.rglob(name))
+NAMED: Final = [path for name in ("recorded", "vectors", "ensembles") for path in TESTS.rglob(name)]
+FOLDERS: Final = sorted(path for path in NAMED if not any(path.glob("test_*.py")))
 BETWEEN: Final = re.compile(r"^client-|^quorum-|-\d\d-")
 """Matches the prefixes and separators that loaders add to a recording's name."""
 
