@@ -53,6 +53,7 @@ def test_count_is_repeatable_and_excludes_start_and_warm_up() -> None:
 @needs_valgrind
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.nightly
 def test_replay_with_other_results_fails(capfd: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(subprocess.CalledProcessError):
         counting.count(REPOSITORY, [msgspec.structs.replace(record("get-1", 1), reply_bytes=1)])

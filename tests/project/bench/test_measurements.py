@@ -37,6 +37,7 @@ def test_cores_benchmark_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, k
 
 @pytest.mark.slow
 @pytest.mark.skipif(generate.compiler() is None, reason="no C compiler")
+@pytest.mark.nightly
 def test_data_benchmark_runs(tmp_path: Path) -> None:
     workload = Workload(measure="data", znodes=2000, clients=2, depth=4, peers=1, seconds=6.0, rounds=1)
     contest = Contest({Trioquorum.name: Trioquorum}, 1, 0.0, tmp_path, Lines(tmp_path / "lines"))
@@ -83,6 +84,7 @@ def test_distance_summary_shows_cross_region_latency() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_history_benchmark_runs(tmp_path: Path) -> None:
     found = history.run(Lines(tmp_path / "lines"), tmp_path, [9])
     assert [json.loads(line) for line in (tmp_path / "lines").read_text().splitlines()] == found
