@@ -34,7 +34,7 @@ _COMPARE = f"{_BENCH} compare --against java --plain CHECKOUT"
 _LOADS = f"{_COMPARE} --against etcd --seconds 1.5"
 RUNS: Final = {
     "compile": f"{COMPILE} true",
-    "writer": f"{_LOADS} --rounds 5 set-1x1 set-1x1-network set-1x1-standalone",
+    "writer": f"{_LOADS} --rounds 11 set-1x1 set-1x1-network set-1x1-standalone",
     "throughput": f"{_LOADS} --rounds 3 set-16x64 set-200x1 set-8x1 get-16x64 get-200x1",
     "one-server": f"{_STEADY} herd --peers 1",
     "three-servers": f"{_STEADY} --tls all",
@@ -48,8 +48,8 @@ RUNS: Final = {
 }
 """The command of each run. CHECKOUT stands for this checkout, whose pure Python build then takes part in the rounds.
 
-In ``throughput``, the faster loads come first, because they warm up a JVM sooner. An idle JVM needs the longest
-warm-up, because it rarely runs its code.
+``writer`` has the most rounds, because its rates vary the most. In ``throughput``, the faster loads come first, because
+they warm up a JVM sooner. An idle JVM needs the longest warm-up, because it rarely runs its code.
 """
 
 

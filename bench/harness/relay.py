@@ -16,7 +16,9 @@ from typing import Final
 from bench.harness import generate, machine
 from tests.kit.launcher import HOST
 
-CALIBRATIONS: Final = 4
+CALIBRATIONS: Final = 2
+PROBES: Final = 15
+"""The probes of one calibration. The fastest one counts, because a disturbance of the machine only adds time."""
 PROBING_S: Final = 0.1
 _TIMEOUT_S: Final = 30.0
 
@@ -67,5 +69,6 @@ def calibrate_delay_us(round_trip_ms: float) -> int:
     delay_us = round(500 * round_trip_ms)
     for _ in range(CALIBRATIONS):
         with closing(Relay({}, delay_us)) as relay:
-            delay_us = max(0, round(delay_us + 500 * (round_trip_ms - relay.measure_round_trip_ms())))
+            measured_ms = min(relay.measure_round_trip_ms() for _ in range(PROBES))
+        delay_us = max(0, round(delay_us + 500 * (round_trip_ms - measured_ms)))
     return delay_us
