@@ -8,7 +8,6 @@ from typing import Final
 from bench.servers.base import HOST, ZooKeepers
 from tests.kit.launcher import SERVER, java_command, java_missing, package_version, write_zoo_cfg
 
-_HEAP: Final = "-Xmx1000m"  # what upstream's own start script passes
 _KEEP_COMPILER_THREADS: Final = "-XX:-UseDynamicNumberOfCompilerThreads"  # The CPU time of an ended thread is unknown.
 
 
@@ -30,6 +29,8 @@ class JavaZooKeeper(ZooKeepers):
 
     name = "java"
     is_jvm = True
+    heap_mb = 1000
+    """The limit of the heap. The default is that of ZooKeeper's own start script."""
 
     def write_files(self) -> None:
         for i, ports in self.peers.items():
@@ -57,7 +58,8 @@ class JavaZooKeeper(ZooKeepers):
 
     def command(self, i: int) -> list[str]:
         folder = self.peer_folder(i)
-        return [*java_command(folder, SERVER, jvm=[_HEAP, _KEEP_COMPILER_THREADS]), str(folder / "zoo.cfg")]
+        options = [f"-Xmx{self.heap_mb}m", _KEEP_COMPILER_THREADS]
+        return [*java_command(folder, SERVER, jvm=options), str(folder / "zoo.cfg")]
 
     def client_command(self) -> list[str]:
         """Return the command that runs zkCli against the first peer."""

@@ -1,7 +1,4 @@
-"""Measure production workloads on this server and on ZooKeeper, in alternating rounds.
-
-For more than two million znodes, give ZooKeeper a larger heap, for example with ``_JAVA_OPTIONS=-Xmx8g``.
-"""
+"""Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
 
 import statistics
 import tempfile
@@ -25,6 +22,8 @@ from bench.servers import comparators, java
 from trioquorum.portable import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
+JOIN_ZNODES_PER_HEAP_MB: Final = 500
+"""Sets ZooKeeper's heap for ``join``. With a million znodes and 1,000 MB, a server can run out of memory."""
 
 Samples = dict[tuple[str, str], dict[str, list[float]]]
 """The values of each round, by workload and figure, and then by server."""
@@ -55,6 +54,8 @@ def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, f
     with ExitStack() as stack:
         ensembles = [stack.enter_context(kind(folder / kind.name, plan.peers, plan.tls)) for kind in kinds]
         for ensemble in ensembles:
+            if "join" in names:
+                ensemble.heap_mb = max(ensemble.heap_mb, plan.znodes // JOIN_ZNODES_PER_HEAP_MB)
             ensemble.start()
             ensemble.wait_serving()
         for name in names:
