@@ -264,8 +264,9 @@ def hand_over(reader):
 
 
 def upgrade(reader):
+    """The page upgrades to the version that is already installed, so the link first gets another target."""
     for machine in reader.servers:
-        machine.run(f"ln -s {sys.prefix} /opt/trioquorum-0.2.0")
+        machine.run(f"ln -sfn {sys.prefix} /opt/trioquorum")
     reader.run("ln -sfn", *reader.servers)
     reader.do_rolling_restart()
 
