@@ -6,8 +6,12 @@
 
 A run replaces ``bench/results/RUN.jsonl``. It is refused if one of its published rows is missing, has fewer than three
 rounds, or was measured against a JVM that is not known to be warm.
+
+The runs compare with the ZooKeeper release in ``bench/servers/pom.xml``, which Maven downloads, because Debian's package
+is older. Set ``ZOOKEEPER_JARS`` to compare with another release.
 """
 
+import os
 import shlex
 import shutil
 import subprocess
@@ -19,8 +23,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.harness import data_files, machine, tables
-from bench.harness.data_files import COMPILED, PURE, ROUNDS_MIN, Series
-from bench.servers import comparators
+from bench.harness.data_files import COMPILED, JAVA, PURE, ROUNDS_MIN, Series
+from bench.servers import comparators, java
+from tests.kit.launcher import OTHER_JARS
 
 RESULTS: Final = machine.REPOSITORY / "bench/results"
 PAGES: Final = (RESULTS / "README.md", machine.REPOSITORY / "README.md")
@@ -65,7 +70,6 @@ def measure(run: str, options: Sequence[str], folder: Path) -> None:
         RunRefused: the figures must not be published.
     """
     words = [*shlex.split(RUNS[run]), *options]
-    setup = _describe_setup() | {"command": shlex.join(words)}
     command = [str(machine.REPOSITORY) if word == "CHECKOUT" else word for word in words]
     if command[0] == "python":
         command[0] = sys.executable
@@ -78,7 +82,7 @@ def measure(run: str, options: Sequence[str], folder: Path) -> None:
         series = data_files.parse(output.read_text(), COMPILED if words[0] == COMPILE else PURE)
     if reasons := find_refusals(run, series):
         raise RunRefused("\n".join(reasons))
-    data_files.write(folder / f"{run}.jsonl", setup, series)
+    data_files.write(folder / f"{run}.jsonl", _describe_setup(series) | {"command": shlex.join(words)}, series)
 
 
 def find_refusals(run: str, series: Sequence[Series]) -> list[str]:
@@ -99,12 +103,10 @@ def _time_compilation(command: Sequence[str]) -> float:
     return round(time.monotonic() - began)
 
 
-def _describe_setup() -> dict[str, Any]:
-    """Describe the machine, the versions, and the last commit that changed the product."""
-    facts = machine.description(Path(tempfile.gettempdir()))
-    for comparator in comparators.COMPARATORS.values():
-        if comparator.why_missing() is None:
-            facts |= comparator.versions()
+def _describe_setup(series: Sequence[Series]) -> dict[str, Any]:
+    """Describe the machine, the versions of the measured servers, and the last commit that changed the product."""
+    servers = {java.JavaZooKeeper.name if it.server == JAVA else it.server for it in series}
+    facts = comparators.describe(Path(tempfile.gettempdir()), servers)
 
     def git(*arguments: str) -> str:
         command = ["git", *arguments, "--", "trioquorum", "transports"]
@@ -130,6 +132,11 @@ def main(arguments: Sequence[str]) -> None:
     runs = list(RUNS) if arguments == ["all"] else arguments[:1]
     if not RUNS.keys() >= set(runs):
         sys.exit(usage)
+    if tables.RUNS_WITH_ZOOKEEPER.intersection(runs) and OTHER_JARS not in os.environ:
+        try:
+            os.environ[OTHER_JARS] = str(java.download_published_release(machine.REPOSITORY / "build/bench/zookeeper"))
+        except (OSError, subprocess.CalledProcessError) as error:
+            sys.exit(f"Maven could not download ZooKeeper: {error}\nInstall Maven, or set {OTHER_JARS}.")
     failed = []
     for run in runs:
         print(f"{run}: started; its output is in {OUTPUTS}", flush=True)

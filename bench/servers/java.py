@@ -1,5 +1,6 @@
 """Apache ZooKeeper from Debian's ``zookeeper`` package, or from the jars in the directory ``ZOOKEEPER_JARS``."""
 
+import shutil
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Final
 from bench.servers.base import HOST, ZooKeepers
 from tests.kit.launcher import SERVER, java_command, java_missing, package_version, write_zoo_cfg
 
+POM: Final = Path(__file__).with_name("pom.xml")
 _KEEP_COMPILER_THREADS: Final = "-XX:-UseDynamicNumberOfCompilerThreads"  # The CPU time of an ended thread is unknown.
 
 
@@ -15,6 +17,19 @@ def why_missing() -> str | None:
     """Return a one-line reason why ZooKeeper cannot be compared, or None if it can."""
     missing = java_missing()
     return missing and f"{missing}: the comparison is skipped"
+
+
+def download_published_release(folder: Path) -> Path:
+    """Replace ``folder`` with the jars of the ZooKeeper release that the published figures compare with, and return it.
+
+    Raises:
+        OSError: Maven is not installed.
+        CalledProcessError: the download failed.
+    """
+    shutil.rmtree(folder, ignore_errors=True)
+    goal = ["dependency:copy-dependencies", f"-DoutputDirectory={folder}"]
+    subprocess.run(["mvn", "--quiet", "--batch-mode", "-f", str(POM), *goal], check=True)
+    return folder
 
 
 @cache

@@ -1,6 +1,7 @@
 """A benchmark's output becomes a data file unless it is refused, and the tables are those of the data files."""
 
 import json
+import re
 import shlex
 import subprocess
 
@@ -11,6 +12,7 @@ from bench.__main__ import app
 from bench.harness import data_files, publish, tables
 from bench.harness.data_files import COMPILED, JAVA, PURE, Series
 from bench.harness.workload import chosen
+from bench.servers import java
 
 WARM = [0.01, 0.0, 0.049]
 
@@ -32,6 +34,14 @@ def output(workload, server, **figures):
 def test_published_tables_match_the_data_files(page):
     text = page.read_text()
     assert tables.fill(text, tables.generate(publish.RESULTS)) == text, "run python -m bench publish"
+
+
+@pytest.mark.parametrize("run", publish.RUNS)
+def test_published_run_is_complete_and_compares_with_the_pinned_release(run):
+    setup, series = data_files.read(publish.RESULTS / f"{run}.jsonl")
+    assert publish.find_refusals(run, series) == []
+    pinned = re.search(r"<artifactId>zookeeper</artifactId>\s*<version>(.*?)<", java.POM.read_text())[1]
+    assert setup.get("zookeeper") == (pinned if run in tables.RUNS_WITH_ZOOKEEPER else None)
 
 
 def test_every_table_has_a_place():
