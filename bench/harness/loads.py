@@ -59,6 +59,8 @@ class Ensemble:
             if line in ("measuring", "measured"):
                 flushes.append(sum(map(servers.fsyncs, servers.processes)))
 
+        if servers.relay is not None:
+            servers.relay.calibrate(workload.round_trip_ms)
         outcome, figures = run_job(servers, job, count_flushes)
         if servers.relay is not None:
             figures["round_trip_ms"] = servers.relay.measure_round_trip_ms()

@@ -7,8 +7,8 @@
 A run replaces ``bench/results/RUN.jsonl``. It is refused if one of its published rows is missing, has fewer than three
 rounds, or was measured against a JVM that is not known to be warm.
 
-The runs compare with the ZooKeeper release in ``bench/servers/pom.xml``, which Maven downloads, because Debian's package
-is older. Set ``ZOOKEEPER_JARS`` to compare with another release.
+The runs compare with the ZooKeeper release in ``bench/servers/pom.xml``, which Maven downloads, because Debian's
+package is older. Set ``ZOOKEEPER_JARS`` to compare with another release.
 """
 
 import os

@@ -1,7 +1,8 @@
 """A real round trip between servers on loopback, through the program ``load_generator/relay.c``.
 
-Many kernels lack ``tc netem``, and the relay needs no privileges. Its own wake-ups take time too, so its delay is
-calibrated until the measured round trip is the requested one.
+Many kernels lack ``tc netem``, and the relay needs no privileges. Its own wake-ups take time too, and on a virtual
+machine that time changes from second to second. So its delay is calibrated before every round, until the measured round
+trip is the requested one.
 """
 
 import socket
@@ -9,16 +10,12 @@ import statistics
 import subprocess
 import time
 from collections.abc import Mapping
-from contextlib import closing
-from functools import cache
 from typing import Final
 
 from bench.harness import generate, machine
 from tests.kit.launcher import HOST
 
-CALIBRATIONS: Final = 2
-PROBES: Final = 15
-"""The probes of one calibration. The fastest one counts, because a disturbance of the machine only adds time."""
+CALIBRATIONS: Final = 3
 PROBING_S: Final = 0.1
 _TIMEOUT_S: Final = 30.0
 
@@ -31,17 +28,28 @@ class Relay:
     """
 
     def __init__(self, routes: Mapping[int, int], delay_us: int) -> None:
+        self._delay_us = delay_us
         self._echo = socket.create_server((HOST, 0))
         self._echo.settimeout(_TIMEOUT_S)
         [self._probe_port] = machine.reserve_ports(1)
         routes = {**routes, self._probe_port: self._echo.getsockname()[1]}
         command = [generate.program_path("relay"), str(delay_us), *(str(port) for it in routes.items() for port in it)]
-        self._process = subprocess.Popen(command, stdout=subprocess.PIPE)
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        self._wait_for_confirmation()
+
+    def calibrate(self, round_trip_ms: float) -> None:
+        """Adjust the delay so that a round trip now takes ``round_trip_ms``."""
+        assert self._process.stdin is not None
+        for _ in range(CALIBRATIONS):
+            self._delay_us = max(0, round(self._delay_us + 500 * (round_trip_ms - self.measure_round_trip_ms())))
+            self._process.stdin.write(b"%d\n" % self._delay_us)
+            self._wait_for_confirmation()
+
+    def _wait_for_confirmation(self) -> None:
         assert self._process.stdout is not None
-        with self._process.stdout as output:
-            if not output.readline():
-                self.close()
-                raise generate.GeneratorFailed("the relay did not start")
+        if not self._process.stdout.readline():
+            self.close()
+            raise generate.GeneratorFailed("the relay has exited")
 
     def measure_round_trip_ms(self) -> float:
         """Return the median time that a byte takes through the relay and back."""
@@ -58,17 +66,6 @@ class Relay:
 
     def close(self) -> None:
         """Stop the relay."""
-        self._process.kill()
-        self._process.wait()
+        with self._process:
+            self._process.kill()
         self._echo.close()
-
-
-@cache
-def calibrate_delay_us(round_trip_ms: float) -> int:
-    """Return the relay's delay for a round trip. It is cached, so that all compared servers get the same delay."""
-    delay_us = round(500 * round_trip_ms)
-    for _ in range(CALIBRATIONS):
-        with closing(Relay({}, delay_us)) as relay:
-            measured_ms = min(relay.measure_round_trip_ms() for _ in range(PROBES))
-        delay_us = max(0, round(delay_us + 500 * (round_trip_ms - measured_ms)))
-    return delay_us

@@ -10,7 +10,7 @@ from typing import Final
 
 from bench.harness import generate, machine
 from bench.harness.generate import Job, Outcome
-from bench.harness.relay import Relay, calibrate_delay_us
+from bench.harness.relay import Relay
 from bench.harness.workload import Workload
 from tests.kit import launcher
 from tests.kit.launcher import (
@@ -69,7 +69,7 @@ class Servers(ServerGroup[Server], ABC):
         for i in self.peers:
             self.peer_folder(i).mkdir()
         routes = {ports.relayed: ports.quorum for ports in self.peers.values()}
-        self.relay = Relay(routes, calibrate_delay_us(round_trip_ms)) if round_trip_ms else None
+        self.relay = Relay(routes, round(500 * round_trip_ms)) if round_trip_ms else None
 
     def __exit__(self, *_: object) -> None:
         super().__exit__()

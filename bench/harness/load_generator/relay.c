@@ -2,7 +2,8 @@
  *
  *     relay DELAY_US LISTEN_PORT TARGET_PORT [LISTEN_PORT TARGET_PORT ...]
  *
- * It prints one line when it listens. Writes block, so a receiver that stops reading delays every connection.
+ * It prints one line when it listens. A line on standard input is a new delay, which it confirms with another line, and
+ * the end of that input stops it. Writes block, so a receiver that stops reading delays every connection.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -37,7 +38,7 @@ static int target_port[FILES_MAX], partner[FILES_MAX];
 static bool ended[FILES_MAX];
 static int file_count;
 
-/* The delay is constant, so one queue is in the order of the due times. */
+/* All connections have the same delay, so they share one queue. */
 static struct chunk queue[QUEUED_MAX];
 static uint64_t head, tail;
 
@@ -123,11 +124,22 @@ static void deliver(struct chunk *chunk)
     }
 }
 
+static int64_t read_delay_ns(void)
+{
+    char line[32];
+    if (!fgets(line, sizeof line, stdin))
+        exit(0);
+    puts("changed");
+    fflush(stdout);
+    return atoll(line) * 1000;
+}
+
 int main(int count, char **arguments)
 {
     if (count < 4 || count % 2)
         die("usage: relay DELAY_US LISTEN_PORT TARGET_PORT [LISTEN_PORT TARGET_PORT ...]");
     int64_t delay_ns = atoll(arguments[1]) * 1000;
+    polled[file_count++] = (struct pollfd){.fd = STDIN_FILENO, .events = POLLIN};
     for (int i = 2; i < count; i += 2)
         listen_at(atoi(arguments[i]), atoi(arguments[i + 1]));
     /* A network does not wait for a free core. Without the privilege for this, a busy machine adds to the delay. */
@@ -144,8 +156,10 @@ int main(int count, char **arguments)
         int watched = tail - head < QUEUED_MAX ? file_count : 0;
         if (ppoll(polled, watched, &wait, NULL) <= 0)
             continue;
+        if (polled[STDIN_FILENO].revents)
+            delay_ns = read_delay_ns();
         int64_t due_ns = now_ns() + delay_ns;
-        for (int fd = 0; fd < watched && tail - head < QUEUED_MAX; fd++) {
+        for (int fd = STDIN_FILENO + 1; fd < watched && tail - head < QUEUED_MAX; fd++) {
             if (polled[fd].revents && target_port[fd])
                 accept_connection(fd);
             else if (polled[fd].revents)

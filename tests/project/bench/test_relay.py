@@ -1,6 +1,5 @@
 """The relay delays the traffic between servers. The tests check only lower bounds, which hold on a busy machine too."""
 
-import itertools
 import socket
 from concurrent.futures import ThreadPoolExecutor  # noqa: TID251
 from contextlib import closing
@@ -8,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from bench.harness import machine
-from bench.harness.relay import Relay, calibrate_delay_us
+from bench.harness.relay import Relay
 from bench.harness.results import Lines
 from bench.harness.workload import Workload
 from bench.scenarios.contest import Contest
@@ -32,18 +31,10 @@ def test_relay_delays_and_delivers_all_data_before_the_end_of_the_stream():
                     assert received.result() == data
 
 
-def test_calibration_ignores_disturbed_probes(monkeypatch):
-    """The probes are replaced, because a real disturbance cannot be timed. Two in three are 0.3 ms too slow."""
-    delays, disturbances = [], itertools.cycle([0.3, 0.3, 0.0])
-    start = Relay.__init__
-
-    def record_delay(relay, routes, delay_us):
-        delays.append(delay_us)
-        start(relay, routes, delay_us)
-
-    monkeypatch.setattr(Relay, "__init__", record_delay)
-    monkeypatch.setattr(Relay, "measure_round_trip_ms", lambda _: delays[-1] / 500 + 0.1 + next(disturbances))
-    assert calibrate_delay_us.__wrapped__(0.5) == 200
+def test_calibration_changes_the_delay_of_a_running_relay():
+    with closing(Relay({}, 0)) as relay:
+        relay.calibrate(200)
+        assert relay.measure_round_trip_ms() > 100
 
 
 @pytest.mark.nightly
