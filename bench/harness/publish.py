@@ -70,6 +70,7 @@ def measure(run: str, options: Sequence[str], folder: Path) -> None:
         RunRefused: the figures must not be published.
     """
     words = [*shlex.split(RUNS[run]), *options]
+    setup = {"commit": _describe_commit(), "command": shlex.join(words)}
     command = [str(machine.REPOSITORY) if word == "CHECKOUT" else word for word in words]
     if command[0] == "python":
         command[0] = sys.executable
@@ -82,7 +83,7 @@ def measure(run: str, options: Sequence[str], folder: Path) -> None:
         series = data_files.parse(output.read_text(), COMPILED if words[0] == COMPILE else PURE)
     if reasons := find_refusals(run, series):
         raise RunRefused("\n".join(reasons))
-    data_files.write(folder / f"{run}.jsonl", _describe_setup(series) | {"command": shlex.join(words)}, series)
+    data_files.write(folder / f"{run}.jsonl", _describe_machine(series) | setup, series)
 
 
 def find_refusals(run: str, series: Sequence[Series]) -> list[str]:
@@ -103,17 +104,22 @@ def _time_compilation(command: Sequence[str]) -> float:
     return round(time.monotonic() - began)
 
 
-def _describe_setup(series: Sequence[Series]) -> dict[str, Any]:
-    """Describe the machine, the versions of the measured servers, and the last commit that changed the product."""
+def _describe_machine(series: Sequence[Series]) -> dict[str, Any]:
+    """Describe the machine and the versions of the measured servers."""
     servers = {java.JavaZooKeeper.name if it.server == JAVA else it.server for it in series}
     facts = comparators.describe(Path(tempfile.gettempdir()), servers)
+    del facts["build"]
+    return facts
+
+
+def _describe_commit() -> str:
+    """Return the last commit that changed the product."""
 
     def git(*arguments: str) -> str:
         command = ["git", *arguments, "--", "trioquorum", "transports"]
         return subprocess.check_output(command, cwd=machine.REPOSITORY, text=True).strip()
 
-    del facts["build"]
-    return facts | {"commit": git("log", "-1", "--format=%h") + ("-dirty" if git("status", "--porcelain") else "")}
+    return git("log", "-1", "--format=%h") + ("-dirty" if git("status", "--porcelain") else "")
 
 
 def write_pages() -> None:

@@ -142,3 +142,18 @@ def test_runs_of_different_commits_are_named():
     setups = {"idle": {"commit": "a", "cores": 2}, "memory": {"commit": "b", "cores": 2}}
     expected = [["commit", "a (runs: idle)"], ["commit", "b (runs: memory)"], ["cores", "2"]]
     assert cells(tables.setup_table(setups)) == expected
+
+
+@pytest.mark.realtime
+def test_commit_made_during_a_run_is_not_recorded(tmp_path, monkeypatch):
+    commit = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "-qam", "change"]
+    (tmp_path / "trioquorum").write_text("old")
+    for command in (["git", "init", "-q"], ["git", "add", "."], commit):
+        subprocess.run(command, cwd=tmp_path, check=True)
+    measured = subprocess.check_output(["git", "log", "--format=%h"], cwd=tmp_path, text=True).strip()
+    (tmp_path / "output").write_text(output("failover", "trioquorum", failover_s=[1, 2, 6]))
+    monkeypatch.setattr(publish.machine, "REPOSITORY", tmp_path)
+    monkeypatch.setattr(publish, "OUTPUTS", tmp_path)
+    monkeypatch.setitem(publish.RUNS, "failover", f"sh -c 'echo new >trioquorum && {shlex.join(commit)} && cat output'")
+    publish.measure("failover", [], tmp_path)
+    assert data_files.read(tmp_path / "failover.jsonl")[0]["commit"] == measured
