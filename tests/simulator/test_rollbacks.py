@@ -25,7 +25,8 @@ def run_phase(seed, java=(), **settings):
     return counts
 
 
-@pytest.mark.parametrize("seed", sample(range(200), quick=range(4), long=0))
+# With seed 75, a refused member joins just after the write that brings its leader to the same zxid.
+@pytest.mark.parametrize("seed", sample(range(200), quick=range(4), long=[75]))
 def test_both_rules_hold(seed):
     counts = run_phase(seed, java=((), (), (1,), (2, 3))[seed % 4])
     assert counts["disks rolled back"] + counts["disks swapped"] >= rollbacks.ROUNDS

@@ -26,7 +26,7 @@ import trio
 
 from trioquorum.config import Settings
 from trioquorum.errors import TrioquorumError
-from trioquorum.events import DatabaseLoaded, DigestMismatch, Established, Event, LinkUp, Refusal
+from trioquorum.events import DatabaseLoaded, DigestMismatch, Established, Event, LinkUp, Refusal, SyncReceived
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.java_peers import emulate_java
@@ -214,6 +214,7 @@ class HistoryChecker:
         self._held: dict[int, set[str]] = {}  # znodes that were on each member's disk since it was last checked
         self._mismatches: Counter[tuple[int, int]] = Counter()  # by member and incarnation
         self._refusing: set[int] = set()
+        self._unverified_at: dict[int, int | None] = {}  # the zxid at which a member was synchronized without any data
 
     def forget(self, peer: int) -> None:
         """Forget the transactions of a member that gets another disk."""
@@ -231,6 +232,8 @@ class HistoryChecker:
             self._refusing.add(peer)
         elif isinstance(event, DigestMismatch):
             self._mismatches[peer, self._ensemble.peers[peer].life.number] += 1
+        elif isinstance(event, SyncReceived):
+            self._unverified_at[peer] = None if event.mode == "SNAP" or event.proposals else event.zxid
         elif isinstance(event, LinkUp) and event.kind == "quorum" and self._ensemble.peers[peer].loaded:
             self._held[peer] |= self._znodes(peer).keys()  # Between roles the whole tree is on disk.
         elif isinstance(event, Established) and self._ensemble.peers[peer].running:
@@ -248,7 +251,9 @@ class HistoryChecker:
             if (term := peer.established) is not None:
                 self._check_copies(peer.id)
                 self._held[peer.id] |= self._znodes(peer.id).keys()
-                if after_write or not self._java:
+                # A member that joined after the write, and lacked no zxid, has not received a digest yet.
+                missed_write = peer.database.last_zxid == self._unverified_at.get(peer.id)
+                if not self._java or (after_write and not missed_write):
                     self._check_tree(peer.id, term)
 
     def check_refusals(self) -> None:
