@@ -60,10 +60,16 @@ def follow_demo(user):
 
 
 @pytest.mark.nightly
-def test_demo_installs_only_the_product_into_a_new_checkout(tmp_path_factory):
+def test_demo_installs_only_what_its_instructions_use_into_a_new_checkout(tmp_path_factory):
     user = check_out(tmp_path_factory)
     follow_demo(user)
-    assert not {"pytest", "mypy"} & set(user.run("build/demo/bin/pip list").split())
+    assert {"kazoo", "pytest", "mypy"} & set(user.run("build/demo/bin/pip list").split()) == {"kazoo"}
+
+
+def test_demo_resolves_paths_in_the_directory_of_its_caller(installed, tmp_path):
+    with User(tmp_path).start(f"{installed.parents[1]}/ops/demo --data-dir kept 2>&1") as demo:
+        read_until_serving(demo)
+    assert (tmp_path / "kept/peers.toml").exists()
 
 
 def test_readme(installed, tmp_path):
