@@ -131,13 +131,13 @@ def write_pages() -> None:
 
 def main(arguments: Sequence[str]) -> None:
     """Execute the requested runs, and regenerate the tables. A run that fails does not stop the others."""
-    usage = f"{__doc__}\nThe runs are: {', '.join(RUNS)}"
+    known = f"The runs are: {', '.join(RUNS)}"
     if list(arguments) == ["--help"]:
-        print(usage)
+        print(f"{__doc__}\n{known}")
         return
     runs = list(RUNS) if arguments == ["all"] else arguments[:1]
     if not RUNS.keys() >= set(runs):
-        sys.exit(usage)
+        sys.exit(f"There is no run {runs[0]!r}. {known}")
     if tables.RUNS_WITH_ZOOKEEPER.intersection(runs) and OTHER_JARS not in os.environ:
         try:
             os.environ[OTHER_JARS] = str(java.download_published_release(machine.REPOSITORY / "build/bench/zookeeper"))

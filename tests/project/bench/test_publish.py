@@ -138,6 +138,11 @@ def test_readme_shows_a_won_and_a_lost_row(ratios, added):
     assert list(tables.headline_rows(figures).values()) == [*tables.HEADLINE.values(), *added]
 
 
+def test_unknown_run_is_named_with_the_known_ones():
+    with pytest.raises(SystemExit, match=r"There is no run 'nope'\. The runs are: .*failover"):
+        publish.main(["nope"])
+
+
 def test_runs_of_different_commits_are_named():
     setups = {"idle": {"commit": "a", "cores": 2}, "memory": {"commit": "b", "cores": 2}}
     expected = [["commit", "a (runs: idle)"], ["commit", "b (runs: memory)"], ["cores", "2"]]
