@@ -7,7 +7,7 @@ the entry points come from the code, so that a new one fails here until it is co
 import json
 import logging
 import os
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from importlib.metadata import entry_points
 from itertools import product
@@ -73,9 +73,13 @@ class Cell:
             transport = Transports(wss=WebSocketTransport(client_tls=context))[self.scheme]
             return LinkStream(await transport.connect(Address.parse(self.address), frame_bytes_max=FRAME_BYTES_MAX))
         stream = await anyio.connect_tcp("127.0.0.1", self.port)
-        if self.scheme == "tls" and tls:
-            return await TLSStream.wrap(stream, hostname="127.0.0.1", ssl_context=context, standard_compatible=False)
-        return stream
+        if self.scheme != "tls" or not tls:
+            return stream
+        async with AsyncExitStack() as on_failure:  # A server that is still starting can abort the handshake.
+            on_failure.push_async_callback(anyio.aclose_forcefully, stream)
+            secure = await TLSStream.wrap(stream, hostname="127.0.0.1", ssl_context=context, standard_compatible=False)
+            on_failure.pop_all()
+        return secure
 
     async def send(self, data, **options):
         """Return the reply to a word, or the start of that to a frame; nothing if the server closes the connection."""
