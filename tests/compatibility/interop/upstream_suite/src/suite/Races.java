@@ -1,0 +1,67 @@
+package suite;
+
+import java.time.Duration;
+import java.util.Comparator;
+import java.util.stream.Collectors;
+import javassist.CannotCompileException;
+import javassist.ClassPool;
+import javassist.CtClass;
+import javassist.CtMethod;
+import javassist.expr.ExprEditor;
+import javassist.expr.MethodCall;
+import org.apache.curator.test.InstanceSpec;
+import org.apache.curator.test.TestingCluster;
+import org.awaitility.Awaitility;
+
+/** Establishes conditions that upstream tests assume, and otherwise meet only by winning a race. No assertion changes. */
+public final class Races {
+    private static final String CURATOR = "org.apache.curator.framework.";
+
+    private Races() {}
+
+    /** Writes the patched test classes to the folder {@code out}. */
+    static void remove(ClassPool pool, String out) throws Exception {
+        CtClass reconfiguration = pool.get(CURATOR + "imps.TestReconfiguration");
+        reconfiguration.getDeclaredMethod("setup").insertAfter("suite.Races.awaitServing(cluster);");
+        for (CtMethod method : reconfiguration.getDeclaredMethods()) {
+            replaceCalls(method, "TestingCluster.getConnectString", "$_ = suite.Races.connectString($0);");
+        }
+        reconfiguration.writeFile(out);
+
+        // The test counts the listener's calls while the last one is still queued in its executor.
+        CtClass latch = pool.get(CURATOR + "recipes.leader.TestLeaderLatch");
+        String drain = "exec.shutdown(); exec.awaitTermination(1L, java.util.concurrent.TimeUnit.MINUTES);";
+        replaceCalls(latch.getDeclaredMethod("testCallbackNotifyLeader"), "CountDownLatch.await", "{ $proceed(); " + drain + " }");
+        latch.writeFile(out);
+    }
+
+    private static void replaceCalls(CtMethod caller, String callee, String code) throws CannotCompileException {
+        caller.instrument(new ExprEditor() {
+            @Override
+            public void edit(MethodCall call) throws CannotCompileException {
+                if ((call.getClassName() + "." + call.getMethodName()).endsWith("." + callee)) {
+                    call.replace(code);
+                }
+            }
+        });
+    }
+
+    /** Waits until every member serves. A leader refuses to remove a member while another one is still starting. */
+    public static void awaitServing(TestingCluster cluster) {
+        for (InstanceSpec member : cluster.getInstances()) {
+            Awaitility.await().atMost(Duration.ofMinutes(1))
+                .until(() -> Server.ask(Server.loopback(member.getPort()), "srvr"), answer -> answer != null && answer.contains("Mode: "));
+        }
+    }
+
+    /**
+     * Returns the connect string in the order that Curator derives from the configuration, which is by peer address.
+     * With another order, the tests mistake the client's first reading of the configuration for a reconfiguration.
+     */
+    public static String connectString(TestingCluster cluster) {
+        return cluster.getInstances().stream()
+            .sorted(Comparator.comparing(member -> member.getQuorumPort() + ":"))
+            .map(InstanceSpec::getConnectString)
+            .collect(Collectors.joining(","));
+    }
+}
