@@ -2,6 +2,9 @@
 
 The local peer is preferred, because it answers reads without a network hop. If it is absent, has stalled, or has left
 the session without a reply for half its timeout, the attempts alternate between another member and the local peer.
+
+After a refusal, the session dials again to ask for the reason. That probe goes to the server that has refused. If it
+took a turn of the alternation, every attempt would get the same server.
 """
 
 import math
@@ -31,9 +34,12 @@ class MemberDialer:
         self._rotation = secrets.randbelow(1 << 16)
         self._first_dial_at = math.inf
         self._local_attempt: anyio.CancelScope | None = None  # of the previous connection, if that was local
+        self._chosen: dict[anyio.CancelScope, Server] = {}  # only for the latest attempt
 
     async def __call__(self) -> ByteStream:
         """Connect to the local peer, the gateway or another member."""
+        if (probed := self._chosen.get(self.session.dialer.attempt)) is not None:
+            return await probed()
         session, previous, ports = self.session, self._local_attempt, self._host.prepare_dial()
         now, routes = session.clock.now(), self._host.routes if self._may_leave_host else ()
         self._first_dial_at = min(self._first_dial_at, now)
@@ -42,9 +48,13 @@ class MemberDialer:
             self._local_attempt = session.dialer.attempt
             for port in ports:
                 with suppress(OSError):
-                    return await Server(LOOPBACK, port)()
+                    return await self._connect(Server(LOOPBACK, port))
         if not routes:
-            return await Server(LOOPBACK, self._host.port())()
+            return await self._connect(Server(LOOPBACK, self._host.port()))
         self._local_attempt, self._rotation = None, self._rotation + 1
         member = parse_member(routes[self._rotation % len(routes)])
-        return await self._server(member.host, member.port)()
+        return await self._connect(self._server(member.host, member.port))
+
+    async def _connect(self, server: Server) -> ByteStream:
+        self._chosen = {self.session.dialer.attempt: server}
+        return await server()
