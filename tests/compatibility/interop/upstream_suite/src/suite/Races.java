@@ -2,6 +2,7 @@ package suite;
 
 import java.time.Duration;
 import java.util.Comparator;
+import java.util.concurrent.CountDownLatch;
 import java.util.stream.Collectors;
 import javassist.CannotCompileException;
 import javassist.ClassPool;
@@ -9,6 +10,7 @@ import javassist.CtClass;
 import javassist.CtMethod;
 import javassist.expr.ExprEditor;
 import javassist.expr.MethodCall;
+import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.test.InstanceSpec;
 import org.apache.curator.test.TestingCluster;
 import org.awaitility.Awaitility;
@@ -33,6 +35,18 @@ public final class Races {
         String drain = "exec.shutdown(); exec.awaitTermination(1L, java.util.concurrent.TimeUnit.MINUTES);";
         replaceCalls(latch.getDeclaredMethod("testCallbackNotifyLeader"), "CountDownLatch.await", "{ $proceed(); " + drain + " }");
         latch.writeFile(out);
+
+        CtClass reader = pool.get(CURATOR + "recipes.shared.TestSharedCount$1");
+        for (CtMethod method : reader.getDeclaredMethods()) {
+            replaceCalls(method, "CuratorFramework.start", "suite.Races.startAndAwaitConnected($0);");
+        }
+        reader.writeFile(out);
+
+        // The client has one second to connect, in which a new JVM must also load Netty. Any server can miss that.
+        CtClass names = pool.get("org.apache.zookeeper.server.SSLHostnameVerificationTest");
+        names.defrost();
+        replaceCalls(names.getDeclaredMethod("checkConnectState"), "Duration.ofSeconds", "$_ = $proceed(5L);");
+        names.writeFile(out);
     }
 
     private static void replaceCalls(CtMethod caller, String callee, String code) throws CannotCompileException {
@@ -52,6 +66,14 @@ public final class Races {
             Awaitility.await().atMost(Duration.ofMinutes(1))
                 .until(() -> Server.ask(Server.loopback(member.getPort()), "srvr"), answer -> answer != null && answer.contains("Mode: "));
         }
+    }
+
+    /** Waits until the client has told its listeners that it is connected. A SharedCount reports that as a change. */
+    public static void startAndAwaitConnected(CuratorFramework client) throws InterruptedException {
+        CountDownLatch told = new CountDownLatch(1);
+        client.getConnectionStateListenable().addListener((source, state) -> told.countDown());
+        client.start();
+        told.await();
     }
 
     /**
