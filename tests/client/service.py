@@ -21,6 +21,7 @@ class Records:
 
     def __init__(self) -> None:
         self.leaders: list[str] = []
+        self.terms: list[blocking.Holding] = []  # of the threads that are leading
         self.tokens: list[int] = []
         self.put: set[str] = set()
         self.done: Tally[str] = Tally()
@@ -107,7 +108,9 @@ class ServiceInThreads:
     def _lead(self, place: blocking.Holding) -> None:
         self._records.tokens.append(place.token)
         self._records.leaders.append(self.name)
-        assert self._records.leaders == [self.name], "two lead"
+        self._records.terms.append(place)
+        # A thread cannot be cancelled, so a former leader may still be inside a call. Its handle must report the loss.
+        assert all(term.lost for term in self._records.terms.copy() if term is not place), "two lead"
         try:
             for number in count():
                 job = f"{place.token}-{number}"
@@ -115,6 +118,7 @@ class ServiceInThreads:
                 self._records.put.add(job)
                 place.sleep(self.pause_s)
         finally:
+            self._records.terms.remove(place)
             self._records.leaders.remove(self.name)
 
     def _work(self, data: bytes) -> None:
