@@ -47,6 +47,15 @@ public final class Races {
         names.defrost();
         replaceCalls(names.getDeclaredMethod("checkConnectState"), "Duration.ofSeconds", "$_ = $proceed(5L);");
         names.writeFile(out);
+
+        // Each server's thread must read the property with its admin port before the next server's port replaces it.
+        CtClass ensemble = pool.get("org.apache.zookeeper.server.quorum.QuorumPeerTestBase");
+        ensemble.defrost();
+        String launch = "{ int before = suite.Races.countServers(); $proceed(); suite.Races.awaitMoreServers(before); }";
+        for (CtMethod method : ensemble.getDeclaredMethods("LaunchServers")) {
+            replaceCalls(method, "QuorumPeerTestBase$MainThread.start", launch);
+        }
+        ensemble.writeFile(out);
     }
 
     private static void replaceCalls(CtMethod caller, String callee, String code) throws CannotCompileException {
@@ -58,6 +67,14 @@ public final class Races {
                 }
             }
         });
+    }
+
+    public static int countServers() {
+        return Server.STARTED.size();
+    }
+
+    public static void awaitMoreServers(int count) {
+        Awaitility.await().atMost(Duration.ofMinutes(1)).until(() -> countServers() > count);
     }
 
     /** Waits until every member serves. A leader refuses to remove a member while another one is still starting. */
