@@ -1,6 +1,6 @@
 """The client of ``trioquorum.cluster`` reconnects by whichever route works, however the other route fails."""
 
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import product
 
@@ -11,6 +11,8 @@ import trioquorum
 from tests.kit.launcher import free_ports
 from tests.kit.samples import sample
 from trioquorum.embedding.host import InstanceHost
+from trioquorum.errors import DiskFull
+from trioquorum.storage.disk import RealDisk
 
 pytestmark = pytest.mark.realtime
 
@@ -77,3 +79,26 @@ async def test_client_uses_the_route_that_recovers(
         routes[recovering].fault = None
         with trio.fail_after(WITHIN_S):
             assert (await client.retry(client.get, "/"))[0] == b"before"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("data", ["kept", "lost"])
+async def test_instance_that_starts_on_a_full_disk_uses_another_member(data, tmp_path, monkeypatch):
+    members = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    folder, write_atomic = tmp_path / ("0" if data == "kept" else "new"), RealDisk.write_atomic
+
+    async def write_unless_full(disk, name, content):
+        if disk.path.is_relative_to(folder):
+            raise DiskFull(f"{name}: no space left on device")
+        await write_atomic(disk, name, content)
+
+    async with AsyncExitStack() as stack:
+        for number in (1, 2):
+            await stack.enter_async_context(trioquorum.cluster(members[number], members, tmp_path / str(number)))
+        async with trioquorum.cluster(members[0], members, tmp_path / "0") as client:
+            await client.retry(client.set, "/", b"before")
+        monkeypatch.setattr(RealDisk, "write_atomic", write_unless_full)
+        async with (restarted := trioquorum.cluster(members[0], members, folder)) as client:
+            with trio.fail_after(WITHIN_S):
+                assert (await client.retry(client.get, "/"))[0] == b"before"
+            assert not restarted.status().quorum

@@ -43,7 +43,7 @@ from trioquorum.embedding.relay import ByteChannel
 from trioquorum.embedding.server import serve_with_handover
 from trioquorum.embedding.shared_port import WATCH_TIMEOUT_S, SharedPort
 from trioquorum.embedding.status import ClusterStatus, explain_refusals, summarize
-from trioquorum.errors import ConfigError
+from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
 from trioquorum.host_names import is_ip
 from trioquorum.peer.context import Surroundings, open_disks
@@ -329,8 +329,12 @@ class Instance:
             await self._load()
             plan = self._decide()
         if self._peer is None and plan.roster is not None and self._bound:
-            with self._open_disk() as disk:
-                await record_plan(disk, self._stored, plan)
+            try:
+                with self._open_disk() as disk:
+                    await record_plan(disk, self._stored, plan)
+            except StorageError:
+                self._publish()  # The client learns of the other members, which it can use until a restart succeeds.
+                raise
             self._start_peer(nursery, plan.server_id, plan.roster)
         self._plan = plan
         if plan.is_client and not self._announced_client:
