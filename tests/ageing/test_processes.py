@@ -17,6 +17,7 @@ from tests.ageing.old_data import SNAPSHOT_NAME, make_snapshot
 from tests.kit.launcher import four_letter
 from tests.kit.processes import Ensemble
 from trioquorum.client import blocking, connect_tcp
+from trioquorum.simulator.quiescent_checks import SNAPSHOT_LAG_FACTOR
 
 pytestmark = [
     pytest.mark.realtime,
@@ -79,7 +80,11 @@ class AgeingProcesses:
         "threads of the clients": 4,
         "descriptors of the clients": 4,
     }
-    maximums = driver.STORAGE_MAXIMUMS | {"watches": 2}  # Each client watches the configuration.
+    maximums = driver.STORAGE_MAXIMUMS | {
+        "watches": 2,  # Each client watches the configuration.
+        # A server takes no snapshot in the first second of a role, and in real time several roles can be shorter.
+        "replayed transactions": SNAP_COUNT * SNAPSHOT_LAG_FACTOR,
+    }
 
     def __init__(self, ensemble):
         self.ensemble, self.clients = ensemble, []
