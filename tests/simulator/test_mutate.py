@@ -240,7 +240,7 @@ def test_check_that_does_not_return_fails(run, failure):
 def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
     planter = Planter({file: (ROOT / file).read_bytes()})
-    bug = next(it for it in planter.bugs if it.kind == "never" and "outstanding" in it.before)
+    bug = next(it for it in planter.bugs if it.kind == "never" and it.function == "Leader._commit_point")
     hunter = Hunter(planter, Journal(tmp_path, planter.bugs), 60)
     hunter.survey(seed_checks(1))
     assert hunter.hunt(bug, seed_checks(1)).caught_by == "seeds::0"
