@@ -73,7 +73,7 @@ class OneShotScope:
     def _deliver(self, _: object = None) -> None:
         if not self.cancel_called or self._interrupted or (task := self._task) is None or task.done():
             return
-        if not is_unwinding(task):
+        if task is not asyncio.current_task() and not is_unwinding(task):  # A running task cannot be inspected.
             self._baseline = task.cancelling()  # Code that swallows a cancellation leaves the count too high.
         is_shielded = any(each.shield for each in find_anyio_scopes(task) - self._anyio_scopes)
         if is_shielded or task.cancelling() > self._baseline or task is asyncio.current_task():
