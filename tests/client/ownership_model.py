@@ -240,12 +240,12 @@ class Program:
             self.join_threads(earlier)
 
     def join_threads(self, earlier):
-        """Wait for every thread of this program. Trio keeps its workers for later jobs, so they need only be idle."""
+        """Wait for every thread of this program. Trio and AnyIO keep their workers, which need only be idle."""
         for executor in self.executors:
             executor.shutdown()
         for thread in set(threading.enumerate()) - earlier:
             deadline = time.monotonic() + SOON_S
-            while thread.is_alive() and (not thread.name.startswith("Trio ") or find_jobs([thread])):
+            while thread.is_alive() and (not thread.name.startswith(("Trio ", "AnyIO ")) or find_jobs([thread])):
                 if time.monotonic() > deadline:  # Not an assertion, which would count as finding a planted bug.
                     raise TimeoutError(f"{thread} has outlived its program")
                 thread.join(0.001)

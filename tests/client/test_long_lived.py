@@ -170,7 +170,12 @@ async def caught_inside(call):
         await asyncio.wait_for(call, 0.2)
 
 
-@pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync], ids=["asyncio", "anyio"])
+def in_abandoned_thread(work):
+    """Without this option, AnyIO 4.17 and later let a cancelled task wait for its thread."""
+    return anyio.to_thread.run_sync(work, abandon_on_cancel=True)
+
+
+@pytest.mark.parametrize("to_thread", [asyncio.to_thread, in_abandoned_thread], ids=["asyncio", "anyio"])
 @pytest.mark.parametrize("way", [lambda call: call, asyncio.gather, caught_inside], ids=["await", "gather", "caught"])
 def test_a_lock_outlasts_the_thread_that_a_cancellation_left_running(to_thread, way, zookeeper):
     started, finish, seen = threading.Event(), threading.Event(), []

@@ -102,7 +102,7 @@ async def abandon(call, started):
     while not started.is_set():
         await asyncio.sleep(0.001)
     task.cancel()
-    await asyncio.wait([task])
+    await asyncio.wait([task], timeout=0.2)  # With AnyIO 4.17 and later, the task waits for its thread.
 
 
 async def wrapped_default(work, started):
