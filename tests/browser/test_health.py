@@ -198,10 +198,17 @@ def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, end
 
 
 def test_peers_are_not_shown_as_failed_while_the_page_connects(opened):
-    page = opened.page
+    """This includes a peer that ended and was restarted before the page opened."""
+    page, leader = opened.page, opened.leader()
+    opened.order(leader, "kill")
+    opened.wait_role(leader, "unreachable")
+    opened.order(leader, "restart")
+    expect(page.locator(".peer.serving")).to_have_count(3)
     page.clock.set_fixed_time(page.evaluate("Date.now()") / 1000)
     page.route_web_socket(re.compile("/feed"), lambda socket: None)
     page.reload()
+    page.wait_for_selector("#controls tr[data-peer]")
+    page.wait_for_timeout(1000)  # The earlier states follow the first one, and a correct page shows no sign of them.
     expect(page.locator(".peer .role")).to_have_text(["… connecting"] * 3)
     expect(page.locator(".peer.gone, .matter.gone, .matter.alone")).to_have_count(0)
     expect(page.locator("#health")).to_have_attribute("data-level", "unknown")

@@ -1,5 +1,6 @@
 """The page's model code, without views or a server: its conclusions and its encoding of requests."""
 
+import itertools
 from typing import Any
 
 import pytest
@@ -441,3 +442,20 @@ ENDED_TWICE = """
 
 def test_late_page_shows_latest_exit_of_a_peer_that_ended_twice(modules: Page) -> None:
     assert run(modules, ENDED_TWICE) == [40_000, [["page_lost", 10_000], ["page_lost", 40_000]]]
+
+
+AFTER_STATES = """
+    const { Model } = await import("/model/model.js");
+    const model = new Model();
+    STATES.forEach((state, at) => {
+        model.ensembleIs({ peers: [{ id: 3, state, since_wall_ms: 1000 * (at + 1) }], groups: [], parted_wall_ms: 0 });
+    });
+    const { crashed, paused } = model.state(3);
+    return [crashed, paused, model.events(3).filter(({ fact }) => fact.event === "page_lost").length];
+"""
+
+
+def test_late_page_shows_only_the_latest_state_of_a_process_and_keeps_each_exit(modules: Page) -> None:
+    for states in itertools.product(("running", "paused", "ended"), repeat=3):
+        shown = run(modules, AFTER_STATES.replace("STATES", str(list(states))))
+        assert shown == [states[-1] == "ended", states[-1] == "paused", states.count("ended")], states

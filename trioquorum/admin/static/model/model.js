@@ -222,11 +222,11 @@ export class Model extends EventTarget {
     this.#ensemble_ms = changed_ms;
     for (const { id, state, since_wall_ms } of peers) {
       const peer = this.#of(id);
+      // A newly opened page receives the earlier states too. An exit that a newer state follows is only history.
+      if (peer.now.since_ms === peer.ended_ms && since_wall_ms > peer.ended_ms) peer.now = blank(id);
       const paused = state === "paused";
       if (peer.now.paused !== paused) this.#note(peer, { event: "page_paused", paused }, since_wall_ms);
-      // A newly opened page receives the earlier states too, in which the same peer may have ended before.
-      const endedAgain = peer.now.since_ms === peer.ended_ms && since_wall_ms > peer.ended_ms;
-      if (state === "ended" && (peer.now.role === "unknown" || endedAgain)) {
+      if (state === "ended" && peer.now.role === "unknown") {
         this.#note(peer, { event: "page_lost", crashed: true }, since_wall_ms);
         peer.ended_ms = since_wall_ms;
       }
