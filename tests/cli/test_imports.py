@@ -54,6 +54,7 @@ class ReportingEnsemble(Ensemble):
 @pytest.mark.slow
 def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
     with ReportingEnsemble(tmp_path).start() as ensemble:
+        ensemble.wait_serving()  # Two peers can elect a leader while the third is still importing.
         leader = ensemble.leader()
         started = {i: ensemble.log(i).stat().st_size for i in ensemble.ids}
         listed = run(MAIN, "ls", "/", "--hosts", ensemble.hosts)
