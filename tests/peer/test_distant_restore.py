@@ -5,6 +5,7 @@ import trio
 
 from trioquorum.config import Settings
 from trioquorum.events import Elected
+from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.quiescent_checks import restores
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
@@ -26,3 +27,33 @@ async def test_restore_with_distant_followers(peers, distant, delay_s, retry_ms,
         await restores(ensemble)
         assert ensemble.leader() == leader
         assert not any(isinstance(event, Elected) for event in events)
+
+
+async def test_restore_check_allows_the_sweep_that_begins_the_next_term(autojump_clock):
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=3) as ensemble:
+        leader = await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            await client.create("/emptied", container=True)
+            await client.delete(await client.create("/emptied/last"))
+        network.delay(f"peer{leader}", f"peer{leader % 3 + 1}", 0.45)  # The sweep commits before this peer serves.
+        await restores(ensemble)
+        assert "/emptied" not in ensemble.peers[leader].database.tree.nodes
+
+
+async def test_restore_check_reports_any_other_missing_znode(autojump_clock):
+    async def delete_meanwhile():
+        await ensemble.wait_until(lambda: ensemble.peers[leader].database.last_zxid >> 32 > epoch)
+        async with ensemble.client(leader) as client:
+            await client.delete("/kept")
+
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=3) as ensemble, trio.open_nursery() as nursery:
+        leader = await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            await client.create("/kept")
+        epoch = ensemble.peers[leader].database.last_zxid >> 32
+        network.delay(f"peer{leader}", f"peer{leader % 3 + 1}", 0.45)
+        nursery.start_soon(delete_meanwhile)
+        with pytest.raises(InvariantViolation, match="all peers have the restored tree"):
+            await restores(ensemble)

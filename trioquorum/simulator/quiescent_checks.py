@@ -222,12 +222,15 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: 
 async def restores(ensemble: MemoryEnsemble) -> None:
     """Check that the leader can restore a snapshot of its own tree, and that all peers then have it and continue.
 
+    Containers and TTL nodes may be missing, because a restore begins a term, and the leader then sweeps them.
+
     Raises:
         InvariantViolation: the restore failed or produced a different tree.
     """
     leader = await ensemble.wait_serving()
     peer = ensemble.peers[leader]
     before = read_tree(peer.database.tree)
+    sweepable = {*peer.database.tree.containers, *peer.database.tree.ttls}
     try:
         async with _stream_snapshot(peer.database.tree) as pieces:
             tree = await peer.database.receive(pieces)
@@ -236,7 +239,8 @@ async def restores(ensemble: MemoryEnsemble) -> None:
         raise InvariantViolation(f"an idle ensemble can be restored: leader={leader} {reason}") from None
     await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
     for other in ensemble.running():
-        same = read_tree(ensemble.peers[other].database.tree) == before
+        after = read_tree(ensemble.peers[other].database.tree)
+        same = after.items() <= before.items() and before.keys() - after.keys() <= sweepable
         invariant(same, "all peers have the restored tree", peer=other, leader=leader)
     async with ensemble.client() as client:
         await client.create("/restored")
