@@ -59,3 +59,10 @@ def test_only_a_committed_voter_with_weight_is_a_candidate():
 def test_role_follows_from_the_leader_and_the_committed_configuration(my_id, role):
     promotes_the_observer = config(1, 2, 3, 9, version=6)
     assert Electorate(my_id, COMMITTED, promotes_the_observer, ()).role_under(1) is role
+
+
+@pytest.mark.parametrize("missing", [0, 1, 2])
+def test_electing_needs_a_quorum_of_each_former_list(missing):
+    electorate = Electorate(1, config(1), None, [config(2), config(3), config(4)])
+    assert electorate.has_all_quorums({1, 2, 3, 4})
+    assert not electorate.has_all_quorums({1, 2, 3, 4} - {2 + missing})

@@ -304,3 +304,11 @@ def test_current_epoch_after_a_restart(last_zxid: str, unfinished: int, epoch: i
 )
 def test_vote_shows_data_without_an_epoch(peer_epoch: int, zxid: str, shown: bool) -> None:
     assert shows_data(peer_epoch, zx(zxid)) is shown
+
+
+@pytest.mark.parametrize("last", [2, 3])
+def test_history_is_safe_only_on_a_quorum_of_each_former_list(last: int) -> None:
+    agreement = EpochAgreement(1, config(1), 4, written_under=[config(2), config(3)])
+    for sid in (1, 2, 3):
+        agreement.propose_epoch(sid, 4)
+    assert [agreement.ack_new_leader(sid, zx("5.0")) for sid in (1, 5 - last, last)] == [False, False, True]
