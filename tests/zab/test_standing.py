@@ -244,6 +244,8 @@ def test_equal_cluster_ids_outweigh_the_clock():
         "the leader has served a later epoch": (SHORT, 3, "2.4", True),
         "an operator accepted the loss here": (replace(SHORT, loss=ACCEPTED_LOSS), 2, "2.4", True),
         "an incomplete leader needs an operator's consent anyway": (SHORT, 0, "2.4", True),
+        "it needs a snapshot, and has more than the leader": (replace(MEMBER, needs_snapshot=True), 2, "2.1", False),
+        "it needs a snapshot, and has less": (replace(MEMBER, needs_snapshot=True), 3, "3.1", True),
         "damaged, and the leader has served a later epoch": (DAMAGED, 3, "2.6", True),
         "damaged, and the leader is incomplete": (DAMAGED, 0, "2.9", False),
         "damaged, and the leader is new": (replace(NEW, loss=LOSS, damaged_up_to=0), 0, "0", False),

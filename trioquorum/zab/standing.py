@@ -212,10 +212,11 @@ def vouches_for(standing: Standing, leader_epoch: int, leader_zxid: int, *, in_e
     is on no server. If the leader may lack that rest, the replica asks not to be counted, and synchronizes only if the
     leader is established without it. A complete leader that is ``in_every_quorum`` has everything that was committed.
 
-    A replica of unknown source reports none of its data, although all of it may be committed. Neither does a diverged
-    one, so it applies rule A itself, to the leader's vote.
+    A replica of unknown source reports none of its data, although all of it may be committed. Neither does one that
+    is diverged or needs a snapshot, so it applies rule A itself, to the leader's vote.
     """
-    if standing.diverged and knowledge(leader_epoch, leader_zxid) < knowledge(standing.epoch, standing.last_zxid):
+    hides_log = standing.diverged or standing.needs_snapshot
+    if hides_log and knowledge(leader_epoch, leader_zxid) < knowledge(standing.epoch, standing.last_zxid):
         return False
     has_all_commits = in_every_quorum and leader_epoch > 0
     is_ahead = knowledge(leader_epoch, leader_zxid)[1] < standing.last_zxid
