@@ -146,7 +146,7 @@ class Ensemble(Net):
                     self.elected_at[sid] = trio.current_time()
                     await again.receive()
 
-    def _take_config(self, text: str) -> bool:
+    def _take_config(self, sender: int, text: str) -> bool:
         self.configs_heard.append(text)
         return False
 

@@ -11,7 +11,7 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.election import Election
 from trioquorum.zab.learner_handshake import LearnerHandshake, check_learner_config, choose_initial_version
-from trioquorum.zab.membership import MembershipState, is_initial_version, outranks
+from trioquorum.zab.membership import MembershipState, is_given_up, is_initial_version, outranks
 from trioquorum.zab.reconfig import next_config, parse_config
 from trioquorum.zab.votes import NewerConfigSeen
 
@@ -89,3 +89,16 @@ def test_old_configuration_discards_the_pending_one_without_taking_its_place():
 )
 def test_restart_discards_only_a_proposal_that_the_log_lacks(last_seen, last_logged, expected):
     assert MembershipState(listed(0x200000001), listed(last_seen)).has_unlogged_proposal(last_logged) is expected
+
+
+@pytest.mark.parametrize(("file_epoch", "given_up"), [(0, []), (1, []), (2, [0x100000005]), (10, list(HELD[1:]))])
+def test_only_a_reconfiguration_from_before_the_epoch_of_the_file_is_given_up(file_epoch, given_up):
+    assert [version for version in RANKS if is_given_up(version, file_epoch)] == given_up
+
+
+def test_learner_with_a_given_up_reconfiguration_is_refused_with_a_remedy():
+    with pytest.raises(
+        PeerProtocolError, match=r"server 2 still has reconfiguration 0x100000005.*version-2/membership"
+    ):
+        check_learner_config(MembershipState(listed(0), listed(0)), 2, 0x100000005, given_up=True)
+    check_learner_config(MembershipState(*[listed(0x100000005)] * 2), 2, 0x100000005, given_up=True)

@@ -24,6 +24,7 @@ for the next role, which then needs no election (``pop_next_leader``).
 """
 
 import math
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
@@ -31,7 +32,7 @@ import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
-from trioquorum.config.membership import check_shared_address, choose_membership, shares_no_address
+from trioquorum.config.membership import check_shared_address, choose_membership, has_same_members, shares_no_address
 from trioquorum.errors import ConfigError, RoleEnded
 from trioquorum.events import (
     Events,
@@ -50,10 +51,11 @@ from trioquorum.storage.provenance import Origin
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
+from trioquorum.wire.election import PeerState
 from trioquorum.wire.zxid import epoch_start_zxid
-from trioquorum.zab.membership import MembershipState, is_initial_version, outranks
+from trioquorum.zab.membership import MembershipState, is_given_up, is_initial_version, outranks
 from trioquorum.zab.quorum import Member, QuorumConfig
-from trioquorum.zab.reconfig import outcome, parse_config
+from trioquorum.zab.reconfig import Outcome, outcome, parse_config
 
 FORMER_POLL_S: Final = 5.0
 FORMER_PAUSE_S_MAX: Final = 3600.0
@@ -79,6 +81,7 @@ class Members:
         self._name: str | None = None
         self._initial: QuorumConfig | None = None  # the leader's list with an initial version, as ZooKeeper shows it
         self._next_leader: int | None = None
+        self._follows_unlisted = False  # an observer by its own list, but not in that of its leader
         self.origin: Origin | None = None
         """The ``origin`` file, with the server lists that wrote the history; set once the data is loaded."""
         self.epoch_is_over = False
@@ -100,7 +103,7 @@ class Members:
             if not (self.committed.version or self.origin.lists or self._stored.initial_lists):
                 check_shared_address(self._written, self.last_seen)
             await self._demote_stored_lists(self.origin)
-        if (proposal := self.files.read_proposal()) is not None:
+        if (proposal := self.files.read_proposal()) is not None and not self.has_given_up(proposal.version):
             await self._stored.propose(proposal)
             if self.pending:
                 self._events.emit(_membership_event(MembershipProposed, self.last_seen))
@@ -157,6 +160,10 @@ class Members:
         """
         return tuple(each for each in self.written_under if not each.has_same_quorums(self.committed))
 
+    def has_given_up(self, version: int) -> bool:
+        """Return True if ``version`` is that of a reconfiguration from before the configuration file took over."""
+        return self.origin is not None and is_given_up(version, self.origin.file_epoch)
+
     async def record_joining(self, config: QuorumConfig | None) -> None:
         """Durably record the server list ``config`` of a leader that this peer is about to synchronise with.
 
@@ -210,6 +217,7 @@ class Members:
                 lists = (current, *proposed)
             elif self.committed.version:  # While the first reconfiguration is pending, the list before it counts.
                 lists = proposed
+            self.origin.note_membership((current or self.committed).version)
             with trio.CancelScope(shield=True):
                 await self.origin.serve(epoch, committed, *lists)
             self._follow_lists(former)
@@ -335,9 +343,14 @@ class Members:
     async def propose(self, config: QuorumConfig) -> None:
         """Durably record a proposed configuration. With reconfiguration disabled, it counts like a former list.
 
+        One that was given up, which a replayed history may contain, is ignored.
+
         Raises:
             DiskFailed: the write failed.
         """
+        if self.has_given_up(config.version):
+            await trio.lowlevel.checkpoint()
+            return
         if not self._enabled:
             await self._record_list(config)
             return
@@ -387,10 +400,13 @@ class Members:
             return False
         if self.origin is not None:
             self.origin.lists = tuple(each for each in self.origin.lists if outranks(each.version, config.version))
+            self.origin.note_membership(config.version)
         self._events.emit(_membership_event(MembershipChanged, config))
         self.files.warn_if_stale(config)
         self._propagate()
         means = outcome(self._my_id, leader, old, config, designated)
+        if self._follows_unlisted and self._my_id in config.observers:
+            means = Outcome(ends_role=True, next_leader=designated)
         self._next_leader = means.next_leader
         return means.ends_role
 
@@ -450,7 +466,21 @@ class Members:
 
     # Between roles
 
-    def on_vote_config(self, text: str) -> bool:
+    def choose_role(self, elected: PeerState, leaders_list: str) -> PeerState:
+        """Return the role to take after an election that ended in the state ``elected`` (§19.10).
+
+        An observer that the leader's list does not name follows instead, without a vote. The reconfiguration that adds
+        it may need its acknowledgement, which an observer never sends.
+        """
+        self._follows_unlisted = False
+        if self._enabled and elected is PeerState.OBSERVING:
+            with suppress(ConfigError):
+                listed = parse_config(leaders_list)
+                is_outdated = outranks(self.committed.version, listed.version)
+                self._follows_unlisted = self._my_id not in listed.members and not is_outdated
+        return PeerState.FOLLOWING if self._follows_unlisted else elected
+
+    def on_vote_config(self, sender: int, text: str) -> bool:
         """Handle a vote's configuration. Return True if it is newer, so the election must restart (§5.1)."""
         if not self._enabled:
             return False
@@ -460,9 +490,19 @@ class Members:
             return False
         if not outranks(config.version, max(self.committed.version, self._received.version if self._received else 0)):
             return False
+        if self.has_given_up(config.version) and not self._confirms_list(sender, config):
+            return False
         self._received = config
         self._config_received.set()
         return True
+
+    def _confirms_list(self, sender: int, config: QuorumConfig) -> bool:
+        """Return True if a member shows this peer's own list with a version, which is then adopted however old it is.
+
+        That changes no member, and the sender could otherwise never follow this peer. It happens if only one server
+        was recovered, or only some of the restored ones have a dynamic file.
+        """
+        return sender in config.members and has_same_members(config, self.committed) and not self.former
 
     async def end_role_if_outdated(self, grace_s: float) -> None:
         """Wait until a vote shows that the role runs under an outdated configuration (§19.9).

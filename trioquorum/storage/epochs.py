@@ -31,7 +31,7 @@ from trioquorum.storage.disk import Disk, PreparedDisk
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import recovered_epoch
-from trioquorum.zab.membership import MembershipState, is_initial_version
+from trioquorum.zab.membership import MembershipState, is_given_up, is_initial_version
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
@@ -273,11 +273,12 @@ class Membership:
         else:
             await trio.lowlevel.checkpoint()
 
-    async def reconcile(self, znode: bytes, *, has_lists: bool = False) -> None:
+    async def reconcile(self, znode: bytes, *, has_lists: bool = False, file_epoch: int = 0) -> None:
         """Compare the stored configurations with the data of ``/zookeeper/config``, which came from the log.
 
         A newer configuration there means that its file was lost. It may not be committed, so it becomes the proposed
-        one, and the quorums of both count. An initial list there is kept unless the ``origin`` file ``has_lists``.
+        one, and the quorums of both count. One from before ``file_epoch`` was given up, and is ignored. An initial list
+        there is kept unless the ``origin`` file ``has_lists``.
 
         Raises:
             StorageError: the same version has different voters in the file.
@@ -294,7 +295,8 @@ class Membership:
             if contradicts and name in await self._disk.list():
                 problem = f"{name} has other voters than version {logged.version:x} of /zookeeper/config"
                 raise StorageError(Diagnosis(problem, Remedy.COPY_MEMBERSHIP))
-        if self.state.supersedes_last_seen(logged) and not logged.has_same_quorums(self.last_seen):
+        is_newer = self.state.supersedes_last_seen(logged) and not is_given_up(logged.version, file_epoch)
+        if is_newer and not logged.has_same_quorums(self.last_seen):
             await self._set_last_seen(logged)
 
     async def _set_last_seen(self, config: QuorumConfig) -> None:

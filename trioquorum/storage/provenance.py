@@ -5,6 +5,11 @@ which its leader counted, and the quorums of another list need not intersect it.
 both lists count until a leader is established under the new one, as in a reconfiguration (§19.3). Each server records
 the new list before it acknowledges NEWLEADER, so any quorum of an old list has a member that knows the new one.
 
+``file_epoch`` The epoch in which the configuration file took over, or 0 if a reconfiguration has followed. Earlier
+reconfigurations were given up (``zab/membership.py``). It is the first epoch that this server served under the file,
+or the fence of restored data. The last such epoch would not do: a server that has lost its disk, and leads by a stale
+file, must still yield to the real membership.
+
 ``born`` The cluster id, drawn by the first leader or derived from a backup; 0 if unknown. Histories with different ids
 have nothing in common, whatever their zxids are.
 
@@ -41,6 +46,7 @@ from trioquorum.storage.evidence import OriginFacts
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid, with_rollbacks
+from trioquorum.zab.membership import is_given_up, outranks
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 
@@ -69,6 +75,7 @@ class Origin:
         self.rollbacks: tuple[Gap, ...] = ()
         self.rolled_back = False
         self.fence = 0
+        self.file_epoch = 0
         self.tracked = False
         self.witness: tuple[int, int] | None = None
         self._disk = disk
@@ -96,6 +103,7 @@ class Origin:
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
         origin.rollbacks, origin.fence = file.rollbacks, file.fence
         origin.witness = file.witness
+        origin.file_epoch = file.file_epoch or _infer_file_epoch(file, lists)
         # Newer files that were copied in may have filled a gap.
         origin.gaps = tuple(gap for gap in file.gaps if fork_zxid([gap], last_zxid) is None)
         if ORIGIN_FILE not in names and last_zxid and not zxid_epoch(last_zxid):
@@ -155,8 +163,15 @@ class Origin:
         self.epoch, self.rolled_back, self.fence = epoch, False, 0
         self.rollbacks = with_rollbacks(self.rollbacks, self.gaps)
         self.lists = lists
+        if _are_from_files(lists):
+            self.file_epoch = min(self.file_epoch or epoch, epoch)
         self.note_committed(committed)
         await self.save()
+
+    def note_membership(self, version: int) -> None:
+        """Note, for the next ``save``, that the list with ``version`` is committed, which may end the file's turn."""
+        if outranks(version) and not is_given_up(version, self.file_epoch):
+            self.file_epoch = 0
 
     def note_committed(self, zxid: int) -> None:
         """Note, for the next ``save``, that ``zxid`` is committed and in the local log."""
@@ -192,6 +207,7 @@ class Origin:
             self.fence,
             self.rollbacks,
             self.witness,
+            self.file_epoch,
         )
 
 
@@ -209,6 +225,7 @@ class _File(msgspec.Struct, frozen=True):
     fence: int = 0
     rollbacks: tuple[Gap, ...] = ()
     witness: tuple[int, int] | None = None
+    file_epoch: int = 0
 
 
 def fingerprint(record: tuple[int, bytes]) -> tuple[int, int]:
@@ -235,6 +252,17 @@ def founded_ms(cluster_id: int) -> int:
 def alone(my_id: int) -> QuorumConfig:
     """Return the one-member configuration of a standalone server, whose id may differ from its id in an ensemble."""
     return QuorumConfig([Member(my_id, _PLACEHOLDER_ADDRESS, _PLACEHOLDER_ADDRESS)])
+
+
+def _infer_file_epoch(file: _File, lists: Sequence[QuorumConfig]) -> int:
+    """Return ``file_epoch`` for data that was restored or recovered, or that an earlier version wrote."""
+    if file.fence:
+        return max(file.fence, file.epoch + 1)
+    return file.epoch if _are_from_files(lists) else 0
+
+
+def _are_from_files(lists: Sequence[QuorumConfig]) -> bool:
+    return bool(lists) and not any(each.version for each in lists)
 
 
 def _is_standalone(config: QuorumConfig) -> bool:

@@ -87,14 +87,22 @@ class Stage(IntEnum):
 REPLIES: Final[Mapping[Stage, PacketType]] = {Stage.PROMISING: PacketType.ACKEPOCH, Stage.SYNCING: PacketType.ACK}
 
 
-def check_learner_config(membership: MembershipState, sid: int, config_version: int) -> None:
+def check_learner_config(membership: MembershipState, sid: int, config_version: int, *, given_up: bool = False) -> None:
     """Check the version of the committed configuration in the first packet of learner ``sid``.
 
     Raises:
-        PeerProtocolError: the learner's configuration is newer, so this peer may be counting the wrong quorums.
+        PeerProtocolError: the learner's configuration is newer, so this peer may be counting the wrong quorums. If that
+            configuration was ``given_up``, it is the learner that would count the wrong ones in its next election.
     """
-    if outranks(config_version, membership.committed.version):
-        raise PeerProtocolError(f"learner {sid} has a newer configuration")
+    if not outranks(config_version, membership.committed.version):
+        return
+    if given_up:
+        raise PeerProtocolError(
+            f"server {sid} still has reconfiguration {config_version:#x}, which a restore, a recovery or the deletion "
+            "of the membership has given up here; if those members are right, list them in this server's file; "
+            f"otherwise stop all former servers and server {sid}, and remove its version-2/membership"
+        )
+    raise PeerProtocolError(f"learner {sid} has a newer configuration")
 
 
 def choose_initial_version(learner_version: int, epoch: int, *, changes_quorums: bool) -> int:

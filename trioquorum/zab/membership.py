@@ -6,18 +6,26 @@ every source: the files at startup, a vote, a leader's proposal and a learner's 
 ZooKeeper and trioquorum 0.1.0 also give a version to a list that was never reconfigured: the start of an epoch
 (ZOOKEEPER-1783). Such an *initial version* has the counter 0, which no transaction has, and it outranks nothing.
 
+An operator *gives up* a reconfiguration by deleting the membership, or by a restore or a recovery. It lives on in the
+log and on former servers, and would outrank the file again. ``is_given_up`` recognizes it by its epoch.
+
 ``storage/epochs.py`` writes the results to the ``membership`` and ``membership.next`` files.
 """
 
 from typing import NamedTuple
 
-from trioquorum.wire.zxid import zxid_counter
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.quorum import QuorumConfig
 
 
 def outranks(version: int, other: int = 0) -> bool:
     """Return True if the list with ``version`` overrides the one with ``other``, by default a configuration file's."""
     return zxid_counter(version) != 0 and (version > other or zxid_counter(other) == 0)
+
+
+def is_given_up(version: int, file_epoch: int) -> bool:
+    """Return True if ``version`` is that of a reconfiguration from before ``file_epoch``, when the file took over."""
+    return outranks(version) and zxid_epoch(version) < file_epoch
 
 
 def is_initial_version(version: int) -> bool:
