@@ -6,7 +6,9 @@ would pile up, and disk I/O needs threads too. A caller gets the fresh result if
 otherwise; it blocks only if nothing is cached.
 """
 
-from collections.abc import Awaitable, Callable, Hashable
+import socket
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from ipaddress import ip_address
 from socket import IPPROTO_TCP, NI_NAMEREQD, SOCK_STREAM, AddressFamily
@@ -91,12 +93,12 @@ async def resolve_host(host: str, port: int) -> list[Place]:
     """Resolve ``host`` to socket addresses, in the system's order of preference.
 
     Raises:
-        OSError: the name does not resolve and no result is cached.
-        UnicodeError: ``host`` is not a valid host name.
+        OSError: the name is invalid, or it does not resolve and no result is cached.
     """
 
     async def query() -> list[Place]:
-        found = await trio.socket.getaddrinfo(host, port, type=SOCK_STREAM, proto=IPPROTO_TCP)
+        with _rejecting_invalid_names():
+            found = await trio.socket.getaddrinfo(host, port, type=SOCK_STREAM, proto=IPPROTO_TCP)
         return [(family, name) for family, _, _, _, name in found]
 
     if is_ip(host):
@@ -104,6 +106,25 @@ async def resolve_host(host: str, port: int) -> list[Place]:
     # The result is cached per host and reused for all of its ports.
     found = await _dns_cache().resolve(host, query)
     return [(family, (name[0], port, *name[2:])) for family, name in found]
+
+
+def resolve_host_blocking(host: str, port: int) -> list[Place]:
+    """Resolve ``host`` like ``resolve_host``, but in the calling thread and without the cache.
+
+    Raises:
+        OSError: the name is invalid, or does not resolve.
+    """
+    with _rejecting_invalid_names():
+        return [(family, name) for family, _, _, _, name in socket.getaddrinfo(host, port, type=SOCK_STREAM)]
+
+
+@contextmanager
+def _rejecting_invalid_names() -> Iterator[None]:
+    """Report a name that cannot be encoded for DNS like any other name that does not resolve."""
+    try:
+        yield
+    except UnicodeError as error:
+        raise socket.gaierror(socket.EAI_NONAME, f"not a host name: {error}") from error
 
 
 async def reverse_lookup(ip: str) -> str:

@@ -244,13 +244,15 @@ def accept_connection(listener: socket.socket) -> tuple[socket.socket, tuple[Any
     raise ConnectionAbortedError(errno.ECONNABORTED, "the client reset the connection before it was accepted")
 
 
-def bind_listener(sock: socket.socket, address: tuple[Any, ...]) -> None:
+def bind_listener(sock: socket.socket, address: tuple[Any, ...], *, may_overlap: bool = False) -> None:
     """Bind a socket that will listen. Connections in TIME_WAIT do not block the port, but another listener does.
+
+    With ``may_overlap``, a wildcard listener and a specific one may share the port if the system allows that.
 
     Raises:
         OSError: the address cannot be bound.
     """
-    if not LINUX and address[1]:
+    if not LINUX and address[1] and not may_overlap:
         # macOS and Windows let a wildcard listener and a specific one share a port. One of them would silently take
         # the other's clients, for example those of a ZooKeeper in Docker.
         for family, host in _overlapping_hosts(sock, address[0]):
@@ -640,8 +642,8 @@ def after_fork(callback: Callable[[], object]) -> None:
         os.register_at_fork(after_in_child=callback)
 
 
-LISTENERS: Final[WeakSet[socket.socket | trio.socket.SocketType]] = WeakSet()
-"""The listening sockets, which a forked child must not keep. ``bind_listener`` adds its own."""
+LISTENERS: Final[WeakSet[socket.socket]] = WeakSet()
+"""The listening sockets, which a forked child must not keep. ``bind_listener`` adds them."""
 _LOCKS: Final[dict[int, int]] = {}  # the id of the process that opened each descriptor
 
 

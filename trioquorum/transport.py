@@ -51,6 +51,18 @@ WILDCARD_HOSTS: Final = frozenset(("0.0.0.0", "::"))
 """Wildcard addresses: valid for listening, but not for connecting."""
 
 
+def parse_host(url: str) -> str:
+    """Return the host name or IP address in ``url``, in lower case, or an empty string if it has none.
+
+    This is the only rule for host names, in the configuration and in HTTP requests. It is as wide as URLs allow,
+    because resolvers accept more than DNS does, such as the underscores in the names of containers.
+    """
+    try:
+        return urlsplit(url).hostname or ""
+    except ValueError:
+        return ""
+
+
 class Address(msgspec.Struct, frozen=True, order=True):
     """A transport address, written ``scheme://host:port`` (or ``memory://name``).
 
@@ -79,7 +91,7 @@ class Address(msgspec.Struct, frozen=True, order=True):
             )
         try:
             parts = urlsplit(text)
-            host, port = parts.hostname, parts.port
+            host, port = parse_host(text), parts.port
         except ValueError as error:
             raise ConfigError(f"{text!r} is not an address: {error}") from None
         if not parts.scheme or not host:

@@ -9,17 +9,16 @@ from typing import Any, Final
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed
-from trioquorum.host_names import Place, resolve_host
+from trioquorum.host_names import resolve_host
+from trioquorum.listening import bind_available
 from trioquorum.polling.backends import wait_any
-from trioquorum.portable import WOULD_BLOCK, accept_connection, bind_listener, socket_error
+from trioquorum.portable import WOULD_BLOCK, accept_connection, socket_error
 from trioquorum.transport import Address
 from trioquorum_transports.tcp_link import TcpLink as TcpLink
 
-BACKLOG: Final = 1024  # connections the kernel holds until they are accepted
 ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
 ATTEMPT_S: Final = 2.0  # connect timeout per address, if a name has several
 
-_ADDRESS_UNAVAILABLE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 # accept(2): no connection is pending, or the pending one was aborted; the listening socket is still usable.
 _TRANSIENT_ACCEPT_ERRORS: Final = frozenset(
@@ -118,28 +117,7 @@ class TcpTransport:
 async def listening_sockets(address: Address) -> list[socket.socket]:
     """Return a listening socket for each local address of the host, on the same port; see ``TcpTransport.listen``."""
     await trio.lowlevel.checkpoint()
-    listening: list[socket.socket] = []
-    not_here: OSError | None = None
-    try:
-        for place in address.places:
-            port = place.port
-            for family, name in await _resolve(place):
-                try:
-                    listening.append(_listen(family, (name[0], port, *name[2:])))
-                except OSError as error:
-                    # A name may resolve to an address family that is disabled here (::1 for localhost).
-                    if error.errno not in _ADDRESS_UNAVAILABLE:
-                        raise
-                    not_here = error
-                else:
-                    port = listening[-1].getsockname()[1]
-    except OSError:
-        for bound in listening:
-            bound.close()
-        raise
-    if not_here is not None and not listening:
-        raise not_here
-    return listening
+    return bind_available([found for place in address.places for found in await resolve_host(place.host, place.port)])
 
 
 async def dial(address: Address) -> tuple[Address, socket.socket]:
@@ -149,7 +127,7 @@ async def dial(address: Address) -> tuple[Address, socket.socket]:
     found: list[tuple[Address, socket.AddressFamily, tuple[Any, ...]]] = []
     for place in address.places:
         try:
-            found += [(place, family, name) for family, name in await _resolve(place)]
+            found += [(place, family, name) for family, name in await resolve_host(place.host, place.port)]
         except OSError as error:
             failures.append(str(error.strerror))
     for number, (place, family, name) in enumerate(found, 1):
@@ -177,28 +155,6 @@ async def _wait_readable(sockets: list[socket.socket]) -> None:
         await wait_any(*((trio.lowlevel.wait_readable, each.fileno()) for each in sockets))
     except* trio.ClosedResourceError:
         raise trio.ClosedResourceError from None
-
-
-async def _resolve(address: Address) -> list[Place]:
-    """Resolve ``address``, falling back to the last known result if DNS is unavailable."""
-    try:
-        return await resolve_host(address.host, address.port)
-    except UnicodeError as error:
-        raise socket.gaierror(socket.EAI_NONAME, f"not a host name: {error}") from error
-
-
-def _listen(family: socket.AddressFamily, name: tuple[Any, ...]) -> socket.socket:
-    listening = socket.socket(family, socket.SOCK_STREAM)
-    try:
-        listening.setblocking(False)
-        if family == socket.AF_INET6:
-            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        bind_listener(listening, name)
-        listening.listen(BACKLOG)
-    except OSError:
-        listening.close()
-        raise
-    return listening
 
 
 async def _connect(family: socket.AddressFamily, name: tuple[Any, ...]) -> socket.socket:

@@ -15,15 +15,15 @@ import hmac
 import re
 from ipaddress import ip_address
 from typing import Final
-from urllib.parse import urlsplit
 
 from trioquorum.admin.http import Head, Refused
-from trioquorum.admin.settings import AdminSettings
+from trioquorum.admin.settings import AdminSettings, encode_host
 from trioquorum.server.locality import UNKNOWN_IP, is_local
-from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS
+from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, parse_host
 
 TOKEN_PREFIX: Final = "token."
-HOST_CHARS: Final = re.compile(r"[A-Za-z0-9.:\[\]-]{1,256}")
+AROUND_HOST: Final = re.compile(r"[a-z0-9.:\[\]-]*")
+"""Matches what a Host header may have besides the host: brackets and a port, but no user or path."""
 
 ANY_HOST: Final = frozenset(
     (
@@ -47,7 +47,7 @@ def client_ip(head: Head, settings: AdminSettings, source_ip: str, local_ip: str
     if not is_local(source_ip):
         return source_ip
     host = _host_name(head.headers.get("host", ""))
-    is_direct = host in {*LOOPBACK_HOSTS, *WILDCARD_HOSTS, settings.host.lower()} or is_local(host)
+    is_direct = host in {*LOOPBACK_HOSTS, *WILDCARD_HOSTS, encode_host(settings.host.lower())} or is_local(host)
     if not is_direct or not is_local(local_ip) or any(FORWARDING_HEADERS.fullmatch(name) for name in head.headers):
         return UNKNOWN_IP
     return source_ip
@@ -108,10 +108,8 @@ def subprotocols(head: Head) -> list[str]:
 
 def _host_name(host: str) -> str:
     """Return the name or IP address in a Host header, or an empty string if the header is malformed."""
-    try:
-        return (urlsplit(f"//{host}").hostname or "") if HOST_CHARS.fullmatch(host) else ""
-    except ValueError:
-        return ""
+    name = parse_host(f"//{host}")
+    return name if AROUND_HOST.fullmatch(host.lower().replace(name, "", 1)) else ""
 
 
 def _is_known_host(host: str, settings: AdminSettings) -> bool:

@@ -1,6 +1,7 @@
 """Settings of the admin port: bind address, access control and limits."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -11,7 +12,7 @@ from trioquorum.config import ServerConfig, read_text
 from trioquorum.config.secret import SecretStr, wrap_secrets
 from trioquorum.config.security import TlsSettings, admin_tls
 from trioquorum.errors import ConfigError
-from trioquorum.transport import LOOPBACK_HOSTS
+from trioquorum.transport import LOOPBACK_HOSTS, parse_host
 
 TOKEN_CHARS: Final = re.compile(r"[A-Za-z0-9._~-]{8,256}")
 """The allowed form of a token, which must be valid in a header and in a WebSocket subprotocol name."""
@@ -128,7 +129,7 @@ def build_admin_settings(
         port=port,
         token=token,
         origins=frozenset(known | named),
-        hosts=frozenset({urlsplit(each).hostname or "" for each in known | proxies} | {host}),
+        hosts=frozenset({parse_host(each) for each in known | proxies} | {encode_host(host)}),
         needed=needed,
         others_get_numbers=bool(place) and not token,
         tls=admin_tls(url, config.tls, config.peer_tls),
@@ -156,8 +157,16 @@ def parse_origin(url: str) -> str:
         ConfigError: ``url`` is not an http:// or https:// address with a port.
     """
     (host, port), scheme = _parse(url), urlsplit(url).scheme
-    shown = f"[{host}]" if ":" in host else host
+    shown = f"[{host}]" if ":" in host else encode_host(host)
     return f"{scheme}://{shown}" if port == DEFAULT_PORTS[scheme] else f"{scheme}://{shown}:{port}"
+
+
+def encode_host(host: str) -> str:
+    """Return ``host`` as clients send it in HTTP headers, where a name with non-ASCII letters is in Punycode."""
+    if not host.isascii():
+        with suppress(UnicodeError):
+            return host.encode("idna").decode()
+    return host
 
 
 def page_origin(url: str) -> str:
@@ -173,9 +182,9 @@ def page_origin(url: str) -> str:
 def _parse(url: str) -> tuple[str, int]:
     try:
         parts = urlsplit(url)
-        host, port = parts.hostname, parts.port
+        host, port = parse_host(url), parts.port
     except ValueError:
-        host = port = None
+        host, port = "", None
     if not host or port is None or parts.scheme not in DEFAULT_PORTS or parts.path not in ("", "/"):
         raise ConfigError(f"{url!r} is not a valid admin URL; use e.g. http://127.0.0.1:8081")
     return host, port

@@ -17,6 +17,7 @@ import trio
 
 from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
+from trioquorum.listening import BACKLOG
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from trioquorum.server.tls.clients import TlsAcceptor
     from trioquorum.server.tls.contexts import Certificates
 
-BACKLOG = 1024
 REBIND_RETRY_S = 1.0
 TCP = "tcp"
 TLS = "tls"
@@ -260,7 +260,6 @@ def _listen(address: Address, settings: Settings) -> socket.socket:
         # Accepted sockets inherit this option.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, settings.client_keep_alive)
         sock.listen(settings.client_listen_backlog if settings.client_listen_backlog >= 0 else BACKLOG)
-        sock.setblocking(False)
     except OSError:
         sock.close()
         raise
