@@ -4,6 +4,7 @@ import { decode, encode } from "../lib/msgpack/index.mjs";
 const PROTOCOL = "trioquorum.feed";
 const RETRY_FIRST_MS = 500;
 const RETRY_MAX_MS = 5000;
+const CHOICE_TIMEOUT_MS = 60000; // long enough for a user to pick a certificate in the browser's dialog
 const CATCH_UP_MS = 1500; // a peer serves at most one history request per second
 
 /** The frames of a message: an array of maps; numbers are BigInt where a double could not hold them. */
@@ -94,6 +95,7 @@ class Feed {
   open = false;
   #socket = null;
   #closed = false;
+  #choosing = false; // a request of `#chooseCertificate` is in flight
   #retry_ms = RETRY_FIRST_MS;
   #token;
   #model;
@@ -132,10 +134,24 @@ class Feed {
       this.#lost();
       if (this.#closed) return;
       this.#model.linkIs(this.id, "lost");
+      this.#chooseCertificate();
       setTimeout(() => this.#dial(), this.#retry_ms);
       this.#retry_ms = Math.min(this.#retry_ms * 1.6, RETRY_MAX_MS);
     };
     this.#socket = socket;
+  }
+
+  /**
+   * Make the browser choose a client certificate for this peer, or none. If a server requests one, Chromium cancels
+   * every WebSocket until an ordinary request has made that choice.
+   */
+  #chooseCertificate() {
+    const url = socketUrl(this.admin, "/live");
+    if (!url.startsWith("wss:") || this.#choosing) return;
+    this.#choosing = true;
+    const done = () => (this.#choosing = false);
+    const options = { mode: "no-cors", credentials: "include", signal: AbortSignal.timeout(CHOICE_TIMEOUT_MS) };
+    fetch(url.replace("wss:", "https:"), options).then(done, done);
   }
 
   /** A peer that sends an invalid frame is disconnected, and dialled again later. */
