@@ -50,7 +50,7 @@ def _print_table(found: "list[SessionInfo]", *, no_client: str) -> None:
         Line(
             cells=(
                 each.session,
-                printable(each.client or no_client),
+                each.client or no_client,
                 each.server,
                 each.timeout_ms,
                 each.requests,

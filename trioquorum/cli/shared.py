@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 from msgspec import structs
 
+from trioquorum.cli.table import console
 from trioquorum.errors import ConfigError, LinkClosed, StorageError
 from trioquorum.process.lifecycle import Exit, explain, print_error
 from trioquorum.process.printable import json_line
@@ -173,10 +174,9 @@ def progress(
     if total < PROGRESS_BYTES_MIN or not sys.stderr.isatty() or (printing and sys.stdout.isatty()):
         yield lambda _: None
         return
-    from rich.console import Console
     from rich.progress import Progress
 
-    with Progress(console=Console(stderr=True)) as bar:
+    with Progress(console=console(stderr=True)) as bar:
         yield partial(bar.advance, bar.add_task(what, total=total))
 
 
@@ -186,11 +186,10 @@ def byte_counter(what: str) -> Iterator[Callable[[int], object]]:
     if not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich.console import Console
     from rich.progress import DownloadColumn, Progress, SpinnerColumn, TextColumn
 
     columns = (SpinnerColumn(), TextColumn("{task.description}"), DownloadColumn())
-    with Progress(*columns, console=Console(stderr=True)) as bar:
+    with Progress(*columns, console=console(stderr=True)) as bar:
         yield partial(bar.advance, bar.add_task(what, total=None))
 
 

@@ -18,6 +18,7 @@ import typer
 from trioquorum import __version__
 from trioquorum.cli.groups import INTERRUPTED
 from trioquorum.cli.shared import BASE_PORT, counted, fail
+from trioquorum.cli.table import console
 from trioquorum.portable import shell_quote
 
 if TYPE_CHECKING:
@@ -253,6 +254,7 @@ def _progress() -> "Progress":
         TimeElapsedColumn(),
         TextColumn("left"),
         TimeRemainingColumn(),
+        console=console(),
     )
 
 

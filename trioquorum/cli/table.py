@@ -1,10 +1,16 @@
-"""Tables that fit a terminal of any width."""
+"""Tables that fit a terminal of any width, and the console on which every command prints them.
+
+By default, rich reads ``[fd00::1]`` in a string as a style and ``:cd:`` as an emoji. Users' text must stay text, so
+every table, live view and progress bar gets its console from ``console``, which turns both off.
+"""
 
 import sys
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+
+from trioquorum.process.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
@@ -51,14 +57,13 @@ class FittingTable:
         table = Table(*(Column(name, no_wrap=True) for name in names), box=None, pad_edge=False)
         for line in self._lines:
             cells = [_text(line.cells[at]) for at in kept]
-            table.add_row(*cells, *([line.problem or ""] if beside else []), style=line.style)
+            table.add_row(*map(Text, [*cells, _text(line.problem)] if beside else cells), style=line.style)
         yield table
         if not beside:
             for line in self._lines:
                 if line.problem:
-                    yield Padding(
-                        Text(f"{_name(line, self._names)}: {line.problem}", style=line.style or ""), (0, 0, 0, 1)
-                    )
+                    text = f"{_name(line, self._names)}: {_text(line.problem)}"
+                    yield Padding(Text(text, style=line.style or ""), (0, 0, 0, 1))
 
     def _fit_columns(self, width: int) -> tuple[list[int], bool]:
         """Return the indexes of the columns that fit, and whether the problem column fits too."""
@@ -67,7 +72,7 @@ class FittingTable:
             for at, name in enumerate(self._names)
         ]
         kept = list(range(len(self._names)))
-        problems = max(len(PROBLEM), *(len(line.problem or "") for line in self._lines), 0)
+        problems = max(len(PROBLEM), *(len(_text(line.problem)) for line in self._lines), 0)
         if sum(widths) + GAP * len(kept) + problems <= width:
             return kept, self._with_problems
         for name in self._optional_columns:
@@ -78,7 +83,7 @@ class FittingTable:
 
 
 def _text(cell: object) -> str:
-    return "" if cell is None else str(cell)
+    return "" if cell is None else printable(str(cell))
 
 
 def _name(line: Line, names: Sequence[str]) -> str:
@@ -91,8 +96,9 @@ def _name(line: Line, names: Sequence[str]) -> str:
 PIPE_COLUMNS: Final = 200
 
 
-def console(*, highlight: bool = True) -> "Console":
-    """Return a console for standard output. A pipe gets a fixed width that fits whole tables."""
+def console(*, highlight: bool = True, stderr: bool = False) -> "Console":
+    """Return a console that prints strings literally. Piped standard output gets a width that fits whole tables."""
     from rich.console import Console
 
-    return Console(width=None if sys.stdout.isatty() else PIPE_COLUMNS, highlight=highlight)
+    width = None if stderr or sys.stdout.isatty() else PIPE_COLUMNS
+    return Console(width=width, stderr=stderr, highlight=highlight, markup=False, emoji=False)
