@@ -51,6 +51,7 @@ class ClientPorts:
         plain = any(address.scheme == TCP for address in addresses)
         count = settings.client_processes if plain else 0
         self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
+        shared.worker_pids = self.io_workers.pids
         self._certificates = certificates
         if certificates is not None:  # Import at startup: a running server may be unable to open the module.
             from trioquorum.server.tls.clients import TlsAcceptor

@@ -19,7 +19,7 @@ The format is in ``storage/snapshot_format.py``.
 
 import re
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final, Self
 
 import msgspec
@@ -195,27 +195,32 @@ def name_mismatch(name: str, parser: SnapshotParser) -> str:
     return f"its name says zxid {zxid:#x}, but its content ends at {parser.recorded_zxid:#x}" if misnamed else ""
 
 
-async def receive(pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int) -> None:
+async def receive(
+    pieces: AsyncIterable[bytes], tree: DataTree, zxid_max: int, check: Callable[[int, int], object] = lambda *_: None
+) -> None:
     """Parse a streamed snapshot file into ``tree``, detecting the compression from its first bytes.
 
     Node zxids are clamped to ``zxid_max``. The tree's ``last_zxid`` is the last transaction that the file reflects.
+    Before each decompressed piece is parsed, ``check`` receives its size and that of the parser's buffer. It may
+    raise an exception to stop the parsing.
 
     Raises:
         CorruptSnapshot: the data is not a valid snapshot.
         StorageError: the decompression library is not installed.
     """
-    parser = SnapshotParser(tree, zxid_max=zxid_max)
     unpacking: Unpacker | None = None
-    async for piece in pieces:
+    with closing(SnapshotParser(tree, zxid_max=zxid_max)) as parser:
+        async for piece in pieces:
+            if unpacking is None:
+                unpacking = unpacker(file_name(SNAPSHOT, 0) + file_suffix(detect_method(piece)))
+            for unpacked in unpacking.unpack(piece):
+                check(len(unpacked), parser.buffered_bytes)
+                parser.feed(unpacked)
+                await trio.lowlevel.checkpoint()
         if unpacking is None:
-            unpacking = unpacker(file_name(SNAPSHOT, 0) + file_suffix(detect_method(piece)))
-        for unpacked in unpacking.unpack(piece):
-            parser.feed(unpacked)
-            await trio.lowlevel.checkpoint()
-    if unpacking is None:
-        raise CorruptSnapshot("it is empty")
-    unpacking.finish()
-    parser.finish()
+            raise CorruptSnapshot("it is empty")
+        unpacking.finish()
+        parser.finish()
     tree.last_zxid = max(parser.end_zxid, 0 if parser.digest is None else parser.digest.zxid)
 
 

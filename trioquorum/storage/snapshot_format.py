@@ -143,6 +143,16 @@ class SnapshotParser:
             self._trailer()
         self._tree.finish_restore()
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the input that has been fed but not yet parsed, because it is part of an incomplete item."""
+        return len(self._data) + self._waiting_bytes
+
+    def close(self) -> None:
+        """Release the buffers and the tree. The parser is a reference cycle, and the garbage collector runs rarely."""
+        self._waiting.clear()
+        self._data, self._tree = b"", DataTree()
+
     def _drop_parsed(self) -> None:
         if not self._body:
             self._checksum = adler32(memoryview(self._data)[: self._offset], self._checksum)
