@@ -513,6 +513,15 @@ def permission_bits(path: Path) -> int:
         return 0
 
 
+def copy_mode(source: Path, target: Path) -> None:
+    """Give ``target`` the permissions of ``source``, unless its file system refuses that, as an SMB share may."""
+    try:
+        shutil.copymode(source, target)
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS):
+            raise
+
+
 def set_owner(path: Path, uid: int, gid: int) -> None:
     """Change the owner of ``path`` without following symbolic links. Does nothing on Windows."""
     if sys.platform != "win32":

@@ -4,12 +4,13 @@ The epoch and membership files stay, because they record promises made to other 
 under a temporary name (``RESYNC_SUFFIX``) and renamed once the old one has been moved.
 """
 
+import errno
 import shutil
 from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import StorageError
-from trioquorum.portable import flush_path, make_private_directory
+from trioquorum.portable import copy_mode, flush_path, make_private_directory
 from trioquorum.storage.disk import RealDisk, sync_directory
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 
@@ -43,10 +44,10 @@ def set_aside(folder: Path, log_folder: Path) -> list[Path]:
     shutil.rmtree(fresh, ignore_errors=True)
     make_private_directory(fresh)
     if folder.is_dir():
-        shutil.copymode(folder, fresh)
+        copy_mode(folder, fresh)
     for name in KEPT_FILES:
         if (folder / name).is_file():
-            shutil.copy(folder / name, fresh / name)
+            copy_mode(folder / name, shutil.copyfile(folder / name, fresh / name))
     (fresh / RESYNC_MARKER).touch(0o600)
     for file in [*fresh.iterdir(), fresh, fresh.parent]:
         _flush(file)
@@ -86,11 +87,23 @@ def move_logs_aside(log_folder: Path, mark: str) -> Path:
 
 
 def move_aside(folder: Path, mark: str) -> Path:
-    """Rename a directory to its name plus ``mark`` and the first unused number, and return the new path."""
+    """Rename a directory to its name plus ``mark`` and the first unused number, and return the new path.
+
+    Raises:
+        StorageError: the directory is a mount point, or belongs to a container's image.
+    """
     number = 1
     while (aside := folder.with_name(f"{folder.name}{mark}-{number}")).exists():
         number += 1
-    folder.rename(aside)
+    try:
+        folder.rename(aside)
+    except OSError as error:
+        if error.errno not in (errno.EBUSY, errno.EXDEV):
+            raise
+        raise StorageError(
+            f"{folder} cannot be renamed, because it is a mount point or part of a container's image; copy it into a "
+            f"volume, mount that volume at {folder.parent}, and try again"
+        ) from None
     return aside
 
 
