@@ -1,5 +1,7 @@
 """The commands ``backup``, ``restore``, ``import`` and ``recover``. They are implemented in ``tools/backup/``."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
     from trioquorum.tools.backup.archive import Manifest
 
 LEADER_TIMEOUT_S: Final = 30.0
+ABANDONED_MS: Final = 86_400_000
+"""The age at which an unfinished backup counts as abandoned, if no lock proves that."""
 
 Source = Annotated[
     str | None,
@@ -79,8 +83,6 @@ def backup(
     To back up a standalone server, the command reads its data directory, whether or not the server is running.
     """
     from trioquorum.admin.settings import read_token
-    from trioquorum.process.clocks import wall_clock_ms
-    from trioquorum.tools.backup.archive import remove_old, timestamped_name
     from trioquorum.tools.backup.create import back_up_directory, back_up_ensemble
 
     with reporting_errors():
@@ -94,22 +96,37 @@ def backup(
             data_dir, log_dir = server.data_dir, server.data_log_dir
         peer_tls = None if server is None else server.peer_tls
         links = link_settings(peer_tls, read_token(link_token_file), link_certificate, link_key, link_authority)
-        backups_dir = folder
-        if keep is not None:
-            folder = backups_dir / timestamped_name(wall_clock_ms())
-        with preserve_ownership(backups_dir), byte_counter("copying") as received:
+        with preserve_ownership(folder), _rotating(folder, keep) as target, byte_counter("copying") as received:
             if data_dir is not None:
-                manifest = trio.run(back_up_directory, folder, data_dir, log_dir)
+                manifest = trio.run(back_up_directory, target, data_dir, log_dir)
             else:
                 targets = [] if hosts is None else options.targets()
                 work = partial(back_up_ensemble, patience_s=patience_s, received=received)
-                manifest = trio.run(work, folder, server, targets, links)
-        if keep is not None:
-            remove_old(backups_dir, keep, folder, lambda text: typer.echo(f"trioquorum: {text}", err=True))
+                manifest = trio.run(work, target, server, targets, links)
     if as_json:
         print_json(manifest)
     else:
-        _print_backup(folder, manifest)
+        _print_backup(target, manifest)
+
+
+@contextmanager
+def _rotating(folder: Path, keep: int | None) -> Iterator[Path]:
+    """Yield the directory for a new backup. With ``keep``, it is inside ``folder``, whose old backups are removed."""
+    from trioquorum.process.clocks import wall_clock_ms
+    from trioquorum.tools.backup.archive import remove_old, remove_unfinished, timestamped_name
+    from trioquorum.tools.backup.cleanup import locked_directory
+
+    def warn(text: str) -> None:
+        typer.echo(f"trioquorum: {text}", err=True)
+
+    if keep is None:
+        yield folder
+        return
+    with locked_directory(folder, warn) as is_locked:
+        # This comes first, because the new backup may need the space.
+        remove_unfinished(folder, None if is_locked else wall_clock_ms() - ABANDONED_MS, warn)
+        yield (newest := folder / timestamped_name(wall_clock_ms()))
+        remove_old(folder, keep, newest, warn)
 
 
 def _name_source(options: ConnectionOptions, data_dir: Path | None) -> tuple[str | None, Path | None]:

@@ -4,6 +4,7 @@ A backup is written under a temporary name and renamed when complete. This modul
 rotating a directory of backups.
 """
 
+import gc
 import hashlib
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -17,12 +18,13 @@ import msgspec
 from trioquorum import __version__
 from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
 from trioquorum.offline.snapshots import load
-from trioquorum.portable import flush_file, make_private_directory, open_file
+from trioquorum.portable import copy_mode, flush_file, make_private_directory, open_file
 from trioquorum.storage.contents import BACKUP_MANIFEST, ROTATED_NAME, Kind, inspect_directory
 from trioquorum.storage.disk import sync_directory
 from trioquorum.storage.provenance import founded_ms
 from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
 from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.tools.backup.cleanup import cleaning_up
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest import VERSION
 from trioquorum.tree.node import data_length
@@ -101,7 +103,7 @@ def write(
     exists = folder.is_dir()
     # An interrupted backup leaves this directory, and it is removed below.
     leftover = folder / PARTIAL if exists else folder.with_name(folder.name + PARTIAL)
-    if leftover.is_dir() and any(it.name != MANIFEST and not it.name.startswith(SNAPSHOT) for it in leftover.iterdir()):
+    if leftover.is_dir() and not _has_only_backup_files(leftover):
         raise StorageError(f"{leftover} has files that no backup wrote; move it away, or choose a different name")
     with _fill_in_place(folder) if exists else atomic_directory(folder) as partial:
         name = file_name(SNAPSHOT, tree.last_zxid)
@@ -127,6 +129,10 @@ def write(
     return manifest
 
 
+def _has_only_backup_files(folder: Path) -> bool:
+    return all(each.name == MANIFEST or each.name.startswith(SNAPSHOT) for each in folder.iterdir())
+
+
 @contextmanager
 def _fill_in_place(folder: Path) -> Iterator[Path]:
     """Yield a temporary directory inside ``folder``, and durably move its files up if the block succeeds.
@@ -135,15 +141,22 @@ def _fill_in_place(folder: Path) -> Iterator[Path]:
     or have a read-only parent. The manifest is moved last, because it marks the backup as complete.
     """
     partial = folder / PARTIAL
+    moved: list[Path] = []
+
+    def clean_up() -> None:
+        if not (folder / MANIFEST).exists():
+            for file in moved:
+                file.unlink(missing_ok=True)
+        _remove(partial)
+
     _remove(partial)
-    partial.mkdir(0o700)
-    try:
+    with cleaning_up(clean_up):
+        partial.mkdir(0o700)
         yield partial
         for file in sorted(partial.iterdir(), key=lambda each: each.name == MANIFEST):
-            file.rename(folder / file.name)
+            moved.append(folder / file.name)
+            file.rename(moved[-1])
             flush(folder)
-    finally:
-        _remove(partial)
 
 
 def read(folder: Path, done: Callable[[int], object] = lambda _: None) -> tuple[Manifest, DataTree]:
@@ -229,16 +242,14 @@ def atomic_directory(folder: Path) -> Iterator[Path]:
     """
     partial = folder.with_name(folder.name + PARTIAL)
     _remove(partial)
-    make_private_directory(partial)
-    try:
+    with cleaning_up(lambda: _remove(partial)):  # A no-op after a successful rename.
+        make_private_directory(partial)
         yield partial
         flush(partial)
         if folder.is_dir():
-            shutil.copymode(folder, partial)
+            copy_mode(folder, partial)
             folder.rmdir()  # It is empty, but not every system renames over it.
         partial.rename(folder)
-    finally:
-        _remove(partial)  # A no-op after a successful rename.
     flush(folder.parent)
 
 
@@ -285,6 +296,21 @@ def timestamped_name(now_ms: int) -> str:
     return f"{datetime.fromtimestamp(now_ms / 1000, UTC):%Y%m%dT%H%M%S}.{now_ms % 1000:03d}Z"
 
 
+def remove_unfinished(shelf: Path, before_ms: int | None, warn: Callable[[str], object]) -> None:
+    """Remove the unfinished backups that killed commands have left in ``shelf``, and report each to ``warn``.
+
+    If other commands may be running there, ``before_ms`` restricts this to backups that began before that Unix time.
+    """
+    for each in sorted(shelf.glob(f"*{PARTIAL}")):
+        if ROTATED_NAME.fullmatch(each.stem) and (before_ms is None or each.stem < timestamped_name(before_ms)):
+            try:
+                if not each.is_symlink() and _has_only_backup_files(each):
+                    _remove(each)
+                    warn(f"removed {each}, which an interrupted backup had left")
+            except OSError as error:
+                warn(f"cannot remove {each}, which an interrupted backup has left: {error.strerror}")
+
+
 def remove_old(shelf: Path, keep: int, newest: Path, warn: Callable[[str], object] = lambda _: None) -> list[Path]:
     """Remove the backups that are older than the last ``keep`` intact ones, and return their paths.
 
@@ -295,6 +321,7 @@ def remove_old(shelf: Path, keep: int, newest: Path, warn: Callable[[str], objec
         CorruptSnapshot: ``newest`` cannot be read back. Nothing was removed.
         StorageError: an old backup has later transactions than ``newest``. Nothing was removed.
     """
+    gc.collect()  # The tree that was just backed up is part of a cycle, and two trees may not fit in memory.
     made = read(newest)[0]
     others = [each for each in shelf.iterdir() if ROTATED_NAME.fullmatch(each.name) and (each / MANIFEST).is_file()]
     if foreign := sorted(each.name for each in others if _is_of_other_cluster(each, made.source_cluster_id)):
@@ -319,7 +346,9 @@ def remove_old(shelf: Path, keep: int, newest: Path, warn: Callable[[str], objec
                     "older backups away"
                 )
     for each in old:
-        shutil.rmtree(each)
+        # Without the rename, an interruption could leave a snapshot without a manifest, which nothing would remove.
+        doomed = each if each.is_symlink() else each.rename(each.with_name(each.name + PARTIAL))
+        shutil.rmtree(doomed)
     return old
 
 
