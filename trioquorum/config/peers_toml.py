@@ -205,6 +205,8 @@ def _decode(path: Path) -> _PeersFile:
     except msgspec.DecodeError as error:
         other = "" if has_tables(text) else "; a zoo.cfg is named with --config"
         raise ConfigError(f"{path}: invalid TOML: {error}{other}") from None
+    except RecursionError:
+        raise ConfigError(f"{path}: invalid TOML: its arrays or tables are nested too deeply") from None
 
 
 def has_tables(text: str) -> bool:
