@@ -116,3 +116,15 @@ def test_addresses_of_all_peers_are_judged_without_an_id(tmp_path):
     refused = CliRunner().invoke(app, ["check", str(file)])
     assert refused.exit_code == 2
     assert "ws://203.0.113.3:2883 would accept an unauthenticated peer" in refused.stderr
+
+
+@pytest.mark.parametrize(("line", "warns"), [("", True), ("admin.enableServer=false", False)])
+def test_https_without_an_admin_port_gives_a_warning(check, line, warns):
+    result = check(f"admin.forceHttps=true\n{line}")
+    assert (result.exit_code, "no effect without an admin port" in result.output) == (0, warns)
+
+
+def test_deeply_nested_toml_is_a_configuration_error(tmp_path):
+    (file := tmp_path / "peers.toml").write_text(f"a = {'[' * 5000}{']' * 5000}\n[[peer]]\nid = 1\n")
+    result = CliRunner().invoke(app, ["check", str(file)])
+    assert (result.exit_code, "invalid TOML" in result.output) == (2, True)

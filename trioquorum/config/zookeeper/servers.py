@@ -251,6 +251,9 @@ def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | N
     """
     enabled, port, host = (found.get(f"admin.{key}") for key in ("enableServer", "serverPort", "serverAddress"))
     if not (parse_bool(enabled) if enabled is not None else port is not None):
+        https = found.get("admin.forceHttps")
+        if enabled is None and https is not None and https.value.lower() == "true":
+            warnings.append(f"{https.where}: {https.key} has no effect without an admin port; set admin.serverPort")
         return None, ""
     place = "" if host is None or host.value in LOOPBACK_HOSTS else host.value.strip("[]")
     if host is not None and place:
