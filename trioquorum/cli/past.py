@@ -93,6 +93,8 @@ class PastSource:
             return
         with self._explaining_failures():
             stream_changes(*self._admin(), _parameters(query) | ({"follow": "1"} if follow else {}), deliver)
+        if follow:
+            raise NoSource("the server closed the connection, so later changes are not shown")
 
     def tree(self, path: str, at: str, depth: int | None) -> tuple[list[Json], Json]:
         """Return the znodes of a subtree at the moment ``at``, and the trailer."""

@@ -23,6 +23,23 @@ def _escape(found: re.Match[str]) -> str:
     return ascii(found[0])[1:-1]
 
 
+_PATH_ESCAPE: Final = re.compile(r"\\u(005c|061c|200[ef]|202[89a-e]|206[6-9]|feff)")
+"""Matches the escapes of a backslash, and of the unsafe characters that a valid path may contain."""
+
+
+def escape_path(path: str) -> str:
+    r"""Return a znode's path like ``printable``, so that ``unescape_path`` restores every valid path exactly.
+
+    If the path itself contains text such as ``\\u202e``, that backslash is escaped too.
+    """
+    return printable(_PATH_ESCAPE.sub(r"\\u005cu\1", path) if "\\u" in path else path)
+
+
+def unescape_path(text: str) -> str:
+    """Return the path that ``escape_path`` has turned into ``text``."""
+    return _PATH_ESCAPE.sub(lambda found: chr(int(found[1], 16)), text)
+
+
 def json_line(value: object) -> str:
     """Encode ``value`` as single-line JSON with unsafe characters escaped."""
     try:

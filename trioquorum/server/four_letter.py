@@ -24,7 +24,7 @@ from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import Traffic, total
 from trioquorum.portable import user_id
-from trioquorum.process.printable import printable
+from trioquorum.process.printable import escape_path, printable
 from trioquorum.server import metric_values
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.locality import is_local
@@ -326,7 +326,7 @@ def dump(shared: ClientSide, service: Service) -> Iterator[str]:
     for session, paths in list(tree.ephemerals.items()):
         yield f"{hexadecimal(session)}:\n"
         for path in sorted(paths) if len(paths) <= UNSHARDED_PATHS_MAX else list(paths):
-            yield f"\t{printable(path)}\n"
+            yield f"\t{escape_path(path)}\n"
     yield "Connections dump:\n"
     yield from _connections(shared)
 
@@ -395,7 +395,7 @@ def by_session(shared: ClientSide, service: Service) -> Iterator[str]:
     for watcher, paths in service.tree.watches.data.walk():
         yield f"{_watcher_session(watcher)}\n"
         for path in paths:
-            yield f"\t{printable(path)}\n"
+            yield f"\t{escape_path(path)}\n"
     yield "\n"
 
 
@@ -406,7 +406,7 @@ def by_path(shared: ClientSide, service: Service) -> Iterator[str]:
     for watcher, paths in table.walk():
         for path in paths:
             if table.first_watcher(path) is watcher:
-                yield f"{printable(path)}\n"
+                yield f"{escape_path(path)}\n"
                 for holder in table.all_watchers(path):
                     yield f"\t{_watcher_session(holder)}\n"
             else:

@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from trioquorum.client.four_letter import four_letter_word, unverified_tls_context
+from trioquorum.process.printable import unescape_path
 from trioquorum.tools.monitor.admin_client import Credentials, describe_failure, get_json
 from trioquorum.tools.monitor.discovery import find_admin_port, find_members
 from trioquorum.tools.monitor.status import Target
@@ -76,7 +77,8 @@ async def list_sessions(
         if dump := await _send(address, "dump", tls, words):
             for session, timeout_ms in _SESSION.findall(dump):
                 info(session).timeout_ms = int(timeout_ms) if timeout_ms else info(session).timeout_ms
-            owners.append({session: paths[1:-1].split("\n\t") for session, paths in _OWNER.findall(dump) if paths})
+            found_paths = ((session, unescape_path(paths)) for session, paths in _OWNER.findall(dump) if paths)
+            owners.append({session: paths[1:-1].split("\n\t") for session, paths in found_paths})
         result.answered += words.answered
         result.refused += words.refused
         if words.refused and (port := await find_admin_port(address, tls, admin_urls)):
