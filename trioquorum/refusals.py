@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from trioquorum.events import (
+    ClientsRefused,
     DiskHasRoom,
     DiskIsFull,
     DiskNearlyFull,
@@ -44,6 +45,7 @@ class ActiveRefusals:
         self._reported_at: dict[type[Refusal], float] = {}
         self._certificate_problems: dict[int, ActiveRefusal] = {}
         self._serving = False
+        self._refuses_read_only = False  # whether the active ``ClientsRefused`` is about the read-only mode
 
     def read(self, event: Event) -> None:
         """Update the active refusals from one event."""
@@ -65,6 +67,8 @@ class ActiveRefusals:
         elif isinstance(event, Established):
             self._serving = True
             self._end(DiskIsFull, VotersLackRoom, *(kind for kind in self._active if kind.action in _ENDED_BY_SERVING))
+            if self._refuses_read_only:
+                self._end(ClientsRefused)
 
     def current(self) -> list["ActiveRefusal"]:
         """Return the refusals that apply now, oldest first."""
@@ -85,6 +89,8 @@ class ActiveRefusals:
         if kind.action != "admit" or kind not in self._active:
             cause = str(kind.__struct_config__.tag)
             self._active[kind] = ActiveRefusal(kind.action, cause, event.reason, event.remedy)
+            if isinstance(event, ClientsRefused):
+                self._refuses_read_only = not event.address
 
     def _end(self, *kinds: type[Refusal]) -> None:
         for kind in kinds:

@@ -66,3 +66,11 @@ def test_refused_peer_certificate_is_shown_while_there_is_no_quorum():
     ):
         refusals.read(event)
         assert [each.cause for each in refusals.current()] == ["link_denied"] * count
+
+
+@pytest.mark.parametrize(("address", "remains"), [("", False), ("10.0.0.1", True)])
+def test_refusal_of_read_only_clients_ends_when_the_peer_serves(address, remains):
+    refusals = ActiveRefusals(lambda: 0.0)
+    refusals.read(events.ClientsRefused(address=address, untold=0, reason="why"))
+    refusals.read(SERVES)
+    assert bool(refusals.current()) == remains
