@@ -41,17 +41,18 @@ async def test_restore_check_allows_the_sweep_that_begins_the_next_term(autojump
         assert "/emptied" not in ensemble.peers[leader].database.tree.nodes
 
 
-async def test_restore_check_reports_any_other_missing_znode(autojump_clock):
+@pytest.mark.parametrize("kind", [{}, {"ttl_ms": 86_400_000}, {"container": True}], ids=str)
+async def test_restore_check_reports_any_other_missing_znode(kind, autojump_clock):
     async def delete_meanwhile():
         await ensemble.wait_until(lambda: ensemble.peers[leader].database.last_zxid >> 32 > epoch)
         async with ensemble.client(leader) as client:
             await client.delete("/kept")
 
-    network = MemoryNetwork()
-    async with open_ensemble(network, peers=3) as ensemble, trio.open_nursery() as nursery:
+    network, settings = MemoryNetwork(), Settings(extended_types_enabled=True)
+    async with open_ensemble(network, peers=3, settings=settings) as ensemble, trio.open_nursery() as nursery:
         leader = await ensemble.wait_serving()
         async with ensemble.client() as client:
-            await client.create("/kept")
+            await client.create("/kept", **kind)
         epoch = ensemble.peers[leader].database.last_zxid >> 32
         network.delay(f"peer{leader}", f"peer{leader % 3 + 1}", 0.45)
         nursery.start_soon(delete_meanwhile)

@@ -20,12 +20,14 @@ from trioquorum.events import (
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.simulator.checkers import sessions
 from trioquorum.simulator.convergence import converged_tree
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import SimulatedNetwork
+from trioquorum.testing.peer import MemoryPeer
 from trioquorum.testing.retention_model import check_purged, replayed
 from trioquorum.testing.zookeeper import read_tree
+from trioquorum.tree.cleanup import is_sweepable
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX
 
@@ -222,7 +224,8 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: 
 async def restores(ensemble: MemoryEnsemble) -> None:
     """Check that the leader can restore a snapshot of its own tree, and that all peers then have it and continue.
 
-    Containers and TTL nodes may be missing, because a restore begins a term, and the leader then sweeps them.
+    A restore begins a term, and the leader then sweeps empty containers and expired TTL nodes. Only those may be
+    missing, and the peers must finally agree on them.
 
     Raises:
         InvariantViolation: the restore failed or produced a different tree.
@@ -230,7 +233,7 @@ async def restores(ensemble: MemoryEnsemble) -> None:
     leader = await ensemble.wait_serving()
     peer = ensemble.peers[leader]
     before = read_tree(peer.database.tree)
-    sweepable = {*peer.database.tree.containers, *peer.database.tree.ttls}
+    original = _copy_tree(peer)
     try:
         async with _stream_snapshot(peer.database.tree) as pieces:
             tree = await peer.database.receive(pieces)
@@ -238,6 +241,8 @@ async def restores(ensemble: MemoryEnsemble) -> None:
     except NotRestored as reason:
         raise InvariantViolation(f"an idle ensemble can be restored: leader={leader} {reason}") from None
     await ensemble.wait_serving(within_s=RESTORE_TIMEOUT_S)
+    now_ms = peer._wall_ms(peer.life.number)
+    sweepable = _sweep(original, now_ms, peer.config.container_unused_ms_max)
     for other in ensemble.running():
         after = read_tree(ensemble.peers[other].database.tree)
         same = after.items() <= before.items() and before.keys() - after.keys() <= sweepable
@@ -245,6 +250,25 @@ async def restores(ensemble: MemoryEnsemble) -> None:
     async with ensemble.client() as client:
         await client.create("/restored")
     await converged_tree(ensemble)
+
+
+def _copy_tree(peer: MemoryPeer) -> DataTree:
+    tree, copy = peer.database.tree, DataTree(emulates_353=peer.config.emulate_353_ttl_nodes)
+    parser = SnapshotParser(copy)
+    for chunk in snapshot_chunks(tree, tree.last_zxid, _CHUNK_BYTES):
+        parser.feed(chunk)
+    parser.finish()
+    return copy
+
+
+def _sweep(tree: DataTree, now_ms: int, unused_container_ms: int) -> set[str]:
+    """Delete every znode that a leader may have swept from ``tree`` by ``now_ms``, and return their paths."""
+    swept = set()
+    for path in sorted({*tree.containers, *tree.ttls}, reverse=True):  # Children come before their parents.
+        if is_sweepable(tree, path, now_ms, unused_container_ms):
+            tree.delete(path, tree.last_zxid)
+            swept.add(path)
+    return swept
 
 
 @trio.as_safe_channel
