@@ -1,4 +1,5 @@
 # Three peers, each with a disk of its own; clients connect to zookeeper:2181. kubectl apply -f ops/container/kubernetes.yaml
+# Warning: `kubectl delete -f` also deletes the backups; see the PersistentVolumeClaim below.
 apiVersion: v1
 kind: Service
 metadata: {name: zookeeper}
@@ -48,7 +49,8 @@ spec:
                 labelSelector: {matchLabels: {app: zookeeper}}
       containers:
         - name: zookeeper
-          # The image built from the Containerfile. For a cluster with a registry, push it there and change this name.
+          # The image built from the Containerfile. For a cluster with a registry, push it there, and change
+          # this name and the CronJob's below.
           image: localhost/trioquorum:latest
           imagePullPolicy: IfNotPresent
           # Pods are numbered from 0, peers from 1.
@@ -83,6 +85,8 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
 ---
+# `kubectl delete -f` of this file deletes this volume with all backups. To keep them, delete only the workloads:
+# kubectl delete statefulset/zookeeper cronjob/zookeeper-backup
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: zookeeper-backups}
@@ -111,6 +115,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
+              # The same image as the servers' above.
               image: localhost/trioquorum:latest
               imagePullPolicy: IfNotPresent
               # The log begins with the names of the earlier backups, even if this one fails.

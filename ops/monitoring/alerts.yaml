@@ -131,8 +131,10 @@ groups:
           description: "To resolve it, stop the clients, and correct the servers' volumes or restore a backup"
       - alert: ZooKeeperBackupFails
         # These metrics come from the node exporter's systemd collector, and from kube-state-metrics.
+        # A failed unit is "activating" during its next attempt, and "inactive" only after a success.
         expr: >-
-          node_systemd_unit_state{name="trioquorum-backup.service", state="failed"} == 1
+          (max_over_time(node_systemd_unit_state{name="trioquorum-backup.service", state="failed"}[1h]) == 1
+          unless ignoring (state) node_systemd_unit_state{name="trioquorum-backup.service", state="inactive"} == 1)
           or (kube_cronjob_status_last_schedule_time{cronjob="zookeeper-backup"}
           unless kube_cronjob_status_last_successful_time > time() - 7200)
         for: 30m

@@ -410,6 +410,14 @@ def test_alerts_on_failing_backups(tmp_path, series, alerts):
     assert prometheus.firing(tmp_path) == alerts
 
 
+@pytest.mark.parametrize(("outcome", "alerts"), [("failed", {"BackupFails"}), ("inactive", set())])
+def test_backup_alert_is_reset_by_a_success_but_not_by_an_attempt(tmp_path, outcome, alerts):
+    prometheus, states = Prometheus(), ("failed", "activating", "inactive")
+    for current, minutes in (("failed", 25), ("activating", 2), (outcome, 5)):
+        prometheus.add_constants({SYSTEMD_FAILED.replace("failed", it): int(it == current) for it in states}, minutes)
+    assert prometheus.firing(tmp_path) == alerts
+
+
 async def test_alerts_on_file_descriptor_exhaustion(autojump_clock, tmp_path):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = len(list(Path("/proc/self/fd").iterdir()))
