@@ -27,7 +27,7 @@ from trioquorum_transports.memory import MemoryNetwork
 
 MIB = 1 << 20
 LIMIT = 1024 * MIB
-"""A quarter of this limit's reserve is 64 MiB."""
+"""An eighth of this limit's reserve is 32 MiB."""
 
 
 def snapshot(mebibytes=0, zxid=1):
@@ -134,7 +134,7 @@ async def test_failed_upload_leaves_nothing_behind(fault, compressed, autojump_c
         assert (await site.upload(snapshot()))[0] == 429
 
 
-@pytest.mark.parametrize(("free_mib", "upload_mib"), [(80, 8), (20, 8), (1, 1), (-5, 1)])
+@pytest.mark.parametrize(("free_mib", "upload_mib"), [(44, 8), (20, 8), (1, 1), (-5, 1)])
 async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_mib, autojump_clock, no_collector):
     body = snapshot(upload_mib)
     async with open_site() as site:
