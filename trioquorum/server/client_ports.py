@@ -17,6 +17,7 @@ import trio
 
 from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
+from trioquorum.listening import BACKLOG
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from trioquorum.server.tls.clients import TlsAcceptor
     from trioquorum.server.tls.contexts import Certificates
 
-BACKLOG = 1024
 REBIND_RETRY_S = 1.0
 TCP = "tcp"
 TLS = "tls"
@@ -51,6 +51,7 @@ class ClientPorts:
         plain = any(address.scheme == TCP for address in addresses)
         count = settings.client_processes if plain else 0
         self.io_workers = IoWorkerPool(count, shared.limits.client_stuck_ms, shared.events)
+        shared.worker_pids = self.io_workers.pids
         self._certificates = certificates
         if certificates is not None:  # Import at startup: a running server may be unable to open the module.
             from trioquorum.server.tls.clients import TlsAcceptor
@@ -260,7 +261,6 @@ def _listen(address: Address, settings: Settings) -> socket.socket:
         # Accepted sockets inherit this option.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, settings.client_keep_alive)
         sock.listen(settings.client_listen_backlog if settings.client_listen_backlog >= 0 else BACKLOG)
-        sock.setblocking(False)
     except OSError:
         sock.close()
         raise
