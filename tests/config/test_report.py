@@ -47,6 +47,13 @@ def test_config_types_are_importable_from_one_module(tmp_path: Path) -> None:
             ["a TLS key is configured, but no client port uses it"],
         ),
         ({"tls": TlsSettings(key_file="k", client_auth="none", port_unification=True)}, []),
+        ({"tls": TlsSettings(key_file="k", client_auth="none", port_unification=True, crl=True)}, ["tls.crl"]),
+        ({"tls": TlsSettings(key_file="k", trust_file="t", port_unification=True, crl=True)}, []),
+        (
+            {"auth": AuthSettings(kerberos_without_host=True, kerberos_without_realm=True)},
+            ["kerberos_without_host", "kerberos_without_realm"],
+        ),
+        ({"auth": AuthSettings(kerberos_keytab="k", kerberos_without_realm=True)}, []),
         ({"local_sessions_upgrading": True}, ["local_sessions_upgrading"]),
         ({"local_sessions_upgrading": True, "local_sessions": True}, []),
         ({"auth": AuthSettings(x509_super_user="CN=a", sasl_super_users=frozenset("a"))}, ["x509_super", "sasl_super"]),

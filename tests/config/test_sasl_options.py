@@ -23,6 +23,13 @@ def load_krb5(directory, text, **environment):
     return load(directory, KERBEROS, f"-Djava.security.krb5.conf={directory}/krb5.conf", **environment)[0]
 
 
+@pytest.mark.parametrize("enabled", ["", "false", "true"])
+def test_required_schemes_warn_unless_they_are_enforced(tmp_path, enabled):
+    options = "-Dzookeeper.enforce.auth.schemes=sasl" + (enabled and f" -Dzookeeper.enforce.auth.enabled={enabled}")
+    _, warnings = load(tmp_path, 'DigestLoginModule required user_bob="pw"', options)
+    assert any("enforce.auth.schemes has no effect" in each for each in warnings) == (enabled != "true")
+
+
 @pytest.mark.parametrize(("user", "password"), [("super", "new"), ("bob", "old")])
 def test_super_password_replaces_only_an_existing_user_super(tmp_path, user, password):
     option = "-Dzookeeper.SASLAuthenticationProvider.superPassword=new"

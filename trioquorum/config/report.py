@@ -25,6 +25,8 @@ from trioquorum.config.server import DATA_FOLDER, ServerConfig
 from trioquorum.config.text_file import read_java_text, read_text
 from trioquorum.portable import permission_bits
 from trioquorum.transport import WILDCARD_HOSTS
+from trioquorum.tree.acl import AclList, allowed
+from trioquorum.wire.records import Perm
 from trioquorum.zab.reconfig import is_loopback
 
 # Effective settings and their sources
@@ -179,6 +181,21 @@ def _warn_access_control(config: ServerConfig) -> Iterator[str]:
         )
 
 
+def relies_on_root_acl(config: ServerConfig) -> bool:
+    """Return whether the admin port reserves snapshots for superusers and for users whom the ACL of ``/`` names."""
+    auth = config.auth
+    return bool(config.super_digest or auth.sasl_super_users or auth.x509_super_user) and not auth.skip_acl
+
+
+def warn_open_root(config: ServerConfig, root_acl: AclList) -> Iterator[str]:
+    """Yield a warning if ``root_acl`` lets any user of an admin port obtain what is reserved for a superuser."""
+    if relies_on_root_acl(config) and allowed(root_acl, Perm.ADMIN, ()):
+        yield (
+            "anybody may change the ACL of /, and can then download or replace all znodes through the admin port like "
+            "a superuser; remove the permission a from world:anyone with `trioquorum acl /`"
+        )
+
+
 def _warn_unauthenticated_peers(config: ServerConfig) -> Iterator[str]:
     """Warn about unauthenticated peer ports: any process that reaches them can claim a listed id.
 
@@ -218,6 +235,13 @@ def _warn_ineffective(config: ServerConfig) -> Iterator[str]:
             "a TLS key is configured, but no client port uses it: clients are served in plain text; add secure_client "
             "(secureClientPort), or port_unification (client.portUnification)"
         )
+    if tls is not None and tls.crl and not config.asks_for_certificates:
+        yield "tls.crl (ssl.crl) has no effect without client certificates; set client_auth (ssl.clientAuth)"
+    if not auth.kerberos_keytab:
+        if auth.kerberos_without_host:
+            yield "kerberos_without_host (kerberos.removeHostFromPrincipal) has no effect without a keytab"
+        if auth.kerberos_without_realm:
+            yield "kerberos_without_realm (kerberos.removeRealmFromPrincipal) has no effect without a keytab"
     if config.local_sessions_upgrading and not config.local_sessions:
         yield "local_sessions_upgrading (localSessionsUpgradingEnabled) has no effect without local_sessions"
     if auth.x509_super_user and not config.asks_for_certificates:

@@ -148,6 +148,12 @@ def _required(found: Mapping[str, Entry]) -> frozenset[str]:
     return schemes
 
 
+def enforcement_warnings(found: Mapping[str, Entry]) -> Iterator[str]:
+    """Yield a warning if ``enforce.auth.schemes`` is set, but no login is required."""
+    if (schemes := found.get("enforce.auth.schemes")) and not _required(found):
+        yield f"{schemes.where}: {schemes.key} has no effect, as in ZooKeeper; add enforce.auth.enabled=true"
+
+
 def _logins(found: Mapping[str, Entry], jaas: JaasFile | None) -> dict[str, Any]:
     """Read the SASL users, or the server's keytab and principal, from the JAAS file."""
     section = _client_section(found)

@@ -178,6 +178,7 @@ def _ipv6_warnings(options: Iterable[Entry], config: ServerConfig) -> Iterator[s
 def _security_warnings(config: ServerConfig, found: Mapping[str, Entry], jaas: JaasFile | None) -> Iterator[str]:
     if jaas is not None:
         yield from warn_world_readable((jaas.path,))
+    yield from security.enforcement_warnings(found)
     yield from security.sasl_warnings(found, config.auth, jaas)
     yield from security.tls_warnings(found, config.tls, config.peer_tls)
 
