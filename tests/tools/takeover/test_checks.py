@@ -5,21 +5,26 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from msgspec import structs
 
 from tests.kit.certificates import peer_sasl, peer_tls
 from trioquorum.tools.backup.archive import Counts
+from trioquorum.tools.takeover import admission, checks
 from trioquorum.tools.takeover.checks import (
     File,
     Member,
     Server,
+    Survey,
     in_the_way,
     list_members,
     parse_four_letter_responses,
+    probe_all,
     read_file,
     remarks,
     replacement_order,
 )
+from trioquorum.tools.takeover.needs import DataRequirements
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member as Voter, QuorumConfig
 
@@ -67,6 +72,7 @@ def test_healthy_ensemble_has_no_blockers() -> None:
         ({"silent": "does not answer", "kind": None, "role": ""}, "server 2 does not answer"),
         ({"role": "leader"}, "server 2 and server 3 lead"),
         ({"caught_up": 0x100000004}, "server 2 is behind: it is at 0x100000004, the leader was at 0x100000005 before"),
+        ({"caught_up": -1}, "server 2 did not report its zxid after a sync; it may be overloaded"),
         ({"refused": "CONNECTIONLOSS"}, "server 2 cannot sync a client with its leader: CONNECTIONLOSS"),
         ({"version": (3, 3, 6)}, "server 2 runs ZooKeeper 3.3.6; upgrade it to 3.8 first"),
     ],
@@ -136,6 +142,48 @@ async def test_digest_md5_blocks_takeover_from_zookeeper_3_9_4(tmp_path: Path) -
     assert "set fips-mode=false" in reason
     assert in_the_way(three(version=(3, 9, 3)), ENSEMBLE, [found], "trioquorum") == []
     assert in_the_way(three(version=(3, 9, 4)), ENSEMBLE, [found], "ZooKeeper") == []
+
+
+@pytest.mark.parametrize(
+    ("entry", "reason"),
+    [
+        ("h2:2888:3888;2181", None),
+        ("h2:2888:3888;;h2:2281", "a TLS address"),
+        ("h2:2888:3888;2181;2281", "a TLS address"),
+        ("ws://h2:2888|ws://h2:3888:participant", "a URL"),
+    ],
+)
+def test_list_that_zookeeper_cannot_read_blocks_the_return(entry, reason):
+    servers = three(config=f"server.1=h1:2888:3888\nserver.2={entry}\nserver.3=h3:2888:3888")
+    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == []
+    found = [line.partition(",")[0] for line in in_the_way(servers, ENSEMBLE, [], "ZooKeeper")]
+    assert found == ([f"server.2 is listed with {reason}"] if reason else [])
+    servers[0].version = (3, 10, 0)
+    assert bool(in_the_way(servers, ENSEMBLE, [], "ZooKeeper")) == (reason == "a URL")
+
+
+async def test_tls_address_in_the_file_blocks_the_return(tmp_path):
+    path = file(tmp_path)
+    path.write_text(path.read_text().replace("h2:2888:3888;2181", "h2:2888:3888;;2281"))
+    (reason,) = in_the_way(three(), ENSEMBLE, [await read_file(path)], "ZooKeeper")
+    assert reason.startswith("server.2 is listed with a TLS address")
+
+
+@pytest.mark.realtime
+async def test_silent_tls_port_is_neither_a_rejection_nor_a_passed_probe(tmp_path, monkeypatch):
+    monkeypatch.setattr(checks, "QUERY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(admission, "PROBE_TIMEOUT_S", 0.2)
+    with trio.socket.socket() as listener:
+        await listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        member = Member(id=1, host="127.0.0.1", client=Address("tls", *listener.getsockname()))
+        (found,) = await probe_all([member])
+        assert found.silent == "accepts connections, but did not respond within 0.2 s"
+        own = await read_file(file(tmp_path))
+        own.my_id, own.data_needs = 1, DataRequirements()
+        survey, servers = Survey([own], "trioquorum"), [server(1, member=member)]
+        await survey.update(servers)
+        assert survey.unknowns(servers) == ["it is unknown whether server 1 requires a login; try again"]
 
 
 async def test_pending_reconfig_blocks_takeover(tmp_path: Path) -> None:

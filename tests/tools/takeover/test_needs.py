@@ -11,7 +11,7 @@ from trioquorum import cli
 from trioquorum.config import standalone
 from trioquorum.config.security import AuthSettings, TlsSettings
 from trioquorum.limits import Limits
-from trioquorum.tools.takeover import needs
+from trioquorum.tools.takeover import admission, needs
 from trioquorum.tree.acl import digest_id
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl, Perm
@@ -51,10 +51,10 @@ def test_data_that_the_configuration_cannot_serve_is_a_problem(scheme, id_, size
 @pytest.mark.parametrize("configured", [False, True])
 def test_any_change_of_who_is_admitted_is_a_problem(live, configured):
     for behaviour, auth in (
-        (needs.Behaviour(requires_login=live), with_auth(required_schemes=frozenset(["digest"] * configured))),
-        (needs.Behaviour(ignores_acls=live), with_auth(skip_acl=configured)),
+        (admission.Behaviour(requires_login=live), with_auth(required_schemes=frozenset(["digest"] * configured))),
+        (admission.Behaviour(ignores_acls=live), with_auth(skip_acl=configured)),
     ):
-        found = list(needs.changed_behaviour(behaviour, structs.replace(PLAIN, **auth)))
+        found = list(admission.changed_behaviour(behaviour, structs.replace(PLAIN, **auth)))
         assert len(found) == (live is not None and live != configured)
 
 

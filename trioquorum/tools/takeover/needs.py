@@ -2,7 +2,7 @@
 
 ZooKeeper often gets its JAAS file, ``jute.maxbuffer`` and similar options from a start script or a systemd unit, which
 ``takeover`` cannot see. Their effects are visible, though: in the ACLs and sizes of znodes (``DataRequirements``), and
-in what the servers allow a client without a login to do (``Behaviour``).
+in what the servers allow a client without a login to do (``admission.py``).
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
-import msgspec
 import trio
 
 from trioquorum.client import Client
 from trioquorum.client.walk import IN_FLIGHT_MAX, call_for_each, join
 from trioquorum.config import ServerConfig
+from trioquorum.config.report import warn_open_root
 from trioquorum.config.security import DIGEST_ALGORITHMS
-from trioquorum.errors import Code, RequestFailed, TrioquorumError, first_cause, leaves
+from trioquorum.errors import Code, RequestFailed, TrioquorumError, first_cause
 from trioquorum.limits import Limits
 from trioquorum.tree.acl import allowed
 from trioquorum.tree.data_tree import DataTree
@@ -31,7 +31,6 @@ SURVEY_ZNODES_MAX: Final = 200_000
 SURVEY_TIMEOUT_S: Final = 60.0
 """Limits of a survey through the client port, which puts load on a production server."""
 
-PROBE_TIMEOUT_S: Final = 10.0
 NAMES_SHOWN: Final = 5
 _BUILT_IN_SCHEMES: Final = frozenset(("world", "ip", "digest", "sasl", "x509"))
 
@@ -46,7 +45,10 @@ class DataRequirements:
         self.largest = (0, "")
         self.ttl_path = ""
         self.private_path = ""
-        """A znode that no client can read without a login, whatever its address."""
+        """A znode that no client can read without a login, whatever its address and certificate."""
+        self.certificate_path = ""
+        """A znode that no client can read without a login or a certificate."""
+        self.root_acl: tuple[Acl, ...] | None = None
         self.unreadable: list[str] = []
         self.incomplete = ""
         """Why a survey did not reach all readable znodes."""
@@ -59,13 +61,15 @@ class DataRequirements:
             needs.largest = max(needs.largest, (data_length(node), path))
             if is_ttl(node.owner):
                 needs.ttl_path = path
-            if node.acl not in seen:
+            if node.acl not in seen or path == "/":
                 seen.add(node.acl)
                 needs.add_acl(path, tree.acls.get(node.acl))
         return needs
 
     def add_acl(self, path: str, acl: Sequence[Acl]) -> None:
         """Record the schemes, SASL users and hash sizes in the ACL of ``path``."""
+        if path == "/":
+            self.root_acl = tuple(acl)
         for entry in acl:
             self.schemes.setdefault(entry.scheme or "", path)
             if entry.scheme == "sasl":
@@ -73,19 +77,15 @@ class DataRequirements:
             elif entry.scheme == "digest":
                 with suppress(ValueError):  # masked, or not a hash
                     self.hash_sizes.add(len(base64.b64decode((entry.id or "").partition(":")[2], validate=True)))
-        if not allowed(tuple(acl), Perm.READ, ()) and all(entry.scheme != "ip" for entry in acl):
-            self.private_path = path
+        schemes = {entry.scheme for entry in acl}
+        if not allowed(tuple(acl), Perm.READ, ()) and "ip" not in schemes:
+            self.certificate_path = path
+            if "x509" not in schemes:
+                self.private_path = path
 
-
-class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
-    """The permissions found on a live server; ``None`` where that is unknown.
-
-    ``sasl_login`` is the user name and password that it accepted, if one was given.
-    """
-
-    requires_login: bool | None = None
-    ignores_acls: bool | None = None
-    sasl_login: tuple[str, str] | None = None
+    def choose_private_path(self, *, has_certificate: bool) -> str:
+        """Return a znode that a client without a login may not read, or an empty string if none is known."""
+        return (self.private_path if has_certificate else self.certificate_path) or next(iter(self.unreadable), "")
 
 
 # Observing a live server
@@ -132,27 +132,6 @@ async def _walk(client: Client, needs: DataRequirements) -> str:
     return f"there are more than {SURVEY_ZNODES_MAX} znodes" if visited < len(paths) else ""
 
 
-async def probe_anonymously(session: AbstractAsyncContextManager[Client], needs: DataRequirements) -> Behaviour:
-    """Find out whether ``session``, which has no login, is served, and whether ACLs apply to it."""
-    path = needs.private_path or next(iter(needs.unreadable), "")
-    found = Behaviour()
-    try:
-        with trio.move_on_after(PROBE_TIMEOUT_S):
-            async with session as client:
-                await client.exists("/zookeeper")
-                found = Behaviour(requires_login=False)
-                if path:
-                    await client.get_children(path)
-                    found = Behaviour(requires_login=False, ignores_acls=True)
-    except* TrioquorumError as group:
-        codes = {error.code for error in leaves(group) if isinstance(error, RequestFailed)}
-        if Code.SESSIONCLOSEDREQUIRESASLAUTH in codes:
-            found = Behaviour(requires_login=True)
-        elif Code.NOAUTH in codes:
-            found = Behaviour(requires_login=False, ignores_acls=False)
-    return found
-
-
 # Comparing with a configuration
 
 
@@ -183,20 +162,6 @@ def unmet_requirements(needs: DataRequirements, config: ServerConfig) -> Iterato
         yield f"{needs.schemes[scheme]} has an ACL of the scheme {scheme!r}, which needs a custom provider"
 
 
-def changed_behaviour(live: Behaviour, config: ServerConfig) -> Iterator[str]:
-    """Yield each way in which a server with ``config`` would admit other clients than the live one does."""
-    auth = config.auth
-    requires_login = bool(auth.required_schemes) and "ip" not in auth.required_schemes
-    if live.requires_login and not requires_login:
-        yield "the servers require a login, but this file does not; set sessionRequireClientSASLAuth or enforce.auth.*"
-    if live.requires_login is False and requires_login:
-        yield "the servers admit clients without a login, which this file would lock out"
-    if live.ignores_acls is not None and live.ignores_acls != auth.skip_acl:
-        yield f"the servers {'ignore' if live.ignores_acls else 'check'} ACLs, unlike this file; correct skipACL"
-    if live.sasl_login is not None and auth.sasl_users.get(live.sasl_login[0]) != live.sasl_login[1]:
-        yield f"the SASL user {live.sasl_login[0]} could not log in; check java.security.auth.login.config"
-
-
 def data_warnings(needs: DataRequirements, config: ServerConfig) -> Iterator[str]:
     """Yield warnings about SASL users that ``config`` lacks, and about znodes that could not be checked."""
     auth = config.auth
@@ -210,6 +175,12 @@ def data_warnings(needs: DataRequirements, config: ServerConfig) -> Iterator[str
         )
     if needs.incomplete:
         yield f"not all znodes were checked ({needs.incomplete}); {advice}"
+
+
+def admin_port_warnings(needs: DataRequirements, config: ServerConfig) -> Iterator[str]:
+    """Yield the warning that a trioquorum server with ``config`` would log about the ACL of ``/``."""
+    if needs.root_acl is not None and config.me is not None and config.me.admin is not None:
+        yield from warn_open_root(config, needs.root_acl)
 
 
 def jvm_options_needed(needs: DataRequirements) -> Iterator[str]:
