@@ -59,7 +59,7 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """
 
     kerberos_principal: str = ""
-    """The server's Kerberos principal, such as ``zookeeper/host.example.org@EXAMPLE.ORG``."""
+    """The server's Kerberos principal, such as ``zookeeper/HOST@EXAMPLE.ORG``; by default any in the keytab."""
 
     kerberos_without_host: bool = False
     """Strip the host (the part after ``/``) from client principals in ACLs."""
@@ -70,7 +70,7 @@ class AuthSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     kerberos_name_rules: str = "DEFAULT"
     """``auth_to_local`` rules that map principals to names. A principal that no rule matches keeps its full name.
 
-    By default, a name in an ACL includes the ``@REALM`` suffix only for a principal from another realm.
+    The host and the realm are then appended again, unless the two settings above strip them.
     """
 
     kerberos_default_realm: str = ""
@@ -327,8 +327,8 @@ def check_auth(settings: AuthSettings, source: str, *, certificates: bool = Fals
     Raises:
         ConfigError: the settings contradict each other.
     """
-    if bool(settings.kerberos_keytab) != bool(settings.kerberos_principal):
-        raise ConfigError(f"{source}: kerberos_keytab and kerberos_principal must be set together")
+    if settings.kerberos_principal and not settings.kerberos_keytab:
+        raise ConfigError(f"{source}: kerberos_principal needs kerberos_keytab; set it, or remove the principal")
     if settings.kerberos_keytab and settings.sasl_users:
         raise ConfigError(f"{source}: Kerberos and sasl_users are mutually exclusive; remove one of them")
     try:

@@ -25,6 +25,7 @@ REPLAY_CACHE: Final = "kerberos.rcache2"
 def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[[], GssServer]":
     """Load the server's keytab, and return a factory for the server side of a GSSAPI exchange.
 
+    Without ``kerberos_principal``, a ticket for any key of the keytab is accepted, so all servers can share one file.
     If the library's default replay cache is not writable, as on a read-only root, the cache is kept in ``data_dir``.
 
     Raises:
@@ -34,15 +35,16 @@ def acceptor(settings: AuthSettings, data_dir: Path | None = None) -> "Callable[
         gssapi: Any = import_module("gssapi")
     except ImportError as error:
         raise ConfigError(f"kerberos_keytab needs trioquorum[kerberos]; install it ({error})") from None
+    principal = settings.kerberos_principal
     try:
-        name = gssapi.Name(settings.kerberos_principal, gssapi.NameType.kerberos_principal)
+        name = gssapi.Name(principal, gssapi.NameType.kerberos_principal) if principal else None
         store = {"keytab": f"FILE:{settings.kerberos_keytab}"}
         if data_dir is not None and not _has_writable_replay_cache():
             store["rcache"] = f"file2:{data_dir.absolute() / REPLAY_CACHE}"
         credentials = gssapi.Credentials(name=name, usage="accept", store=store)
     except gssapi.exceptions.GSSError as error:
         raise ConfigError(
-            f"{settings.kerberos_keytab}: has no usable key for {settings.kerberos_principal}: {error}"
+            f"{settings.kerberos_keytab}: has no usable key for {principal or 'any principal'}: {error}"
         ) from None
     realm = settings.kerberos_default_realm or _system_default_realm(gssapi)
 

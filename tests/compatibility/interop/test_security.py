@@ -393,6 +393,8 @@ def test_invalid_kerberos_ticket_is_rejected(realm: Mapping[str, str], tmp_path:
 def test_keytab_without_server_key_is_rejected_at_startup(realm: Mapping[str, str], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no usable key for"):
         acceptor(configured(tmp_path, f"{realm['KRB5_TEST_ENV']}/client.keytab").auth)
+    with pytest.raises(ConfigError, match="has no usable key for any principal"):
+        acceptor(AuthSettings(kerberos_keytab=str(tmp_path / "missing")))
 
 
 @needs_kdc

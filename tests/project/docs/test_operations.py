@@ -43,6 +43,8 @@ NOT_RUN = {
     ("ops/docs/production.md", "pip install"): "compiles for minutes; the test links its own environment instead",
     ("ops/docs/upgrade.md", "pip install"): "the same",
     ("ops/docs/web-page.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
+    ("ops/docs/passwords.md", "kerberos_keytab"): "test_kerberos.py runs it",
+    ("ops/docs/passwords.md", "create /billing"): "the same",
     ("ops/docs/containers.md", "podman build"): "needs podman; ops/nightly containers builds and runs the image",
     ("ops/docs/containers.md", "podman-compose"): "the same",
     ("ops/docs/containers.md", "kubectl apply"): "the same",
@@ -317,7 +319,7 @@ def turn_on_tls(reader):
 
 
 def require_password(reader):
-    reader.append_configuration("[auth]")
+    reader.append_configuration("[auth.sasl_users]")
     reader.restart_all()
     reader.replay("echo sasl")
     reader.replay("trioquorum acl /hello")
