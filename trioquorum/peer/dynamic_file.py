@@ -19,6 +19,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members, may_be_edited
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
+from trioquorum.process.log import log_line
 from trioquorum.transport import Address
 from trioquorum.zab.membership import MembershipState, outranks
 from trioquorum.zab.quorum import QuorumConfig
@@ -27,6 +28,7 @@ from trioquorum.zab.reconfig import parse_config
 WRITE_TIMEOUT_S: Final = 2.0
 RETRY_INTERVAL_S: Final = 5.0
 
+_PLAIN_SCHEMES: Final = frozenset(("tcp", "ws", "tcp+ws"))
 _RISK: Final = "a server that starts from it without its data directory can become a second leader"
 
 
@@ -43,6 +45,7 @@ class ConfigFiles:
         self._reported: tuple[int, int] | None = None
         self._kept_under: int | None = None  # the committed version under which edited files are left as they are
         self._has_served = False
+        self._plain_port_warning = ""
         self._is_outranked = False  # the files have been stale since before this peer first served
         self._paths = config.dynamic_file or ((self._source.path,) if self._source else ())
         self._loaded_at = list(map(_modified_ns, self._paths))
@@ -84,6 +87,26 @@ class ConfigFiles:
             return  # ``update`` rewrites the files, or reports why it cannot.
         reason = f"the file is stale: {_RISK}; {describe_override(self._config, committed)}"
         self._events.emit(MembershipKept(version=committed.version, file=str(self._source.path), reason=reason))
+
+    def describe_plain_port(self, clients: tuple[Address, ...]) -> str:
+        """Return a warning if ``clients`` has a plain address although the files had none, or else an empty string."""
+        plain = [each for each in clients if each.scheme in _PLAIN_SCHEMES]
+        if (
+            self._source is None
+            or not plain
+            or any(it.scheme in _PLAIN_SCHEMES for it in self._config.client_addresses)
+        ):
+            return ""
+        return (
+            f"serves clients without TLS at {plain[0]}, which comes from a reconfiguration and not from its file; for "
+            f"TLS only, run `trioquorum members --add 'server.{self._config.my_id}=HOST:2888:3888;;HOST:2281'`"
+        )
+
+    def warn_if_plain_port(self, clients: tuple[Address, ...]) -> None:
+        """Log ``describe_plain_port`` once for each plain address that a reconfiguration gives this peer."""
+        previous, self._plain_port_warning = self._plain_port_warning, self.describe_plain_port(clients)
+        if self._plain_port_warning not in ("", previous):
+            log_line("warning", f"server {self._config.my_id} {self._plain_port_warning}")
 
     def note_serving(self) -> None:
         """Record that this peer has served. Its files cannot be expected to list a later reconfiguration."""

@@ -36,6 +36,8 @@ class ProblemMonitor:
                 f"{members.committed.version:#x} outranks them; update the file, or change the membership with "
                 "`trioquorum members`"
             )
+        if plain_port := members.files.describe_plain_port(members.my_client_addresses()):
+            yield plain_port
         if not self._mesh.is_listening:
             yield f"cannot bind its election port {members.my_election_address()}"
         for address in itertools.filterfalse(self._ports.is_bound, members.my_client_addresses()):
