@@ -316,6 +316,7 @@ class Members:
         elections.mesh.set_my_address(self.my_election_address())
         elections.set_configs(self.committed, self.last_seen, self.former)
         ports.set_addresses(self.my_client_addresses())
+        self.files.warn_if_plain_port(self.my_client_addresses())
 
     def write_config_znode(self, tree: DataTree) -> None:
         """Write the committed configuration to ``/zookeeper/config``, unless the znode already has it.

@@ -1,0 +1,64 @@
+"""``members --add`` on an ensemble with only TLS ports: a plain address is reported, and the manual's form is not."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.kit.certificates import Authority
+from tests.kit.command_line import run
+from tests.kit.launcher import Server, ServerGroup, free_ports, peer_table, port_tables, serve_command, wait_until
+
+PAGE = Path(__file__).parents[2] / "ops/docs/resize.md"
+
+
+@pytest.mark.realtime
+@pytest.mark.long
+def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_path):
+    ca, (secure, quorum, election), (plain,) = Authority(tmp_path), port_tables((1, 2), 3), free_ports(1)
+    text = "[ensemble]\nreconfig_enabled = true\n[auth]\nskip_acl = true\n"
+    text += f'[tls]\nkey_file = "{ca.issue("server.pem")}"\nclient_auth = "none"\n'
+    for i in (1, 2):
+        addresses = {"quorum": f"tcp://127.0.0.1:{quorum[i]}", "election": f"tcp://127.0.0.1:{election[i]}"}
+        text += peer_table(i, secure_client=f"tls://127.0.0.1:{secure[i]}", **addresses)
+    (file := tmp_path / "peers.toml").write_text(text)
+    where = ("--ensemble", file, "--tls-authority", ca.file)
+    warning = f"serves clients without TLS at tcp://127.0.0.1:{plain}"
+
+    def start(i):
+        group.servers[i].launch(serve_command("--id", i, "--peers", file, "--data-dir", tmp_path / f"data{i}"))
+
+    def add(line):
+        code, _, error = run("members", "--add", line, *where, "--wait", "60")
+        assert code == 0, error
+
+    def wait_for_status(*, warns):
+        def matches():
+            code, output, _ = run("status", "--strict", "--json", *where)
+            return (code != 0, warning in output) == (warns, warns)
+
+        wait_until("status shows the ports", matches)
+
+    with ServerGroup({i: Server(tmp_path / f"log{i}", secure[i]) for i in (1, 2)}) as group:
+        start(1)
+        start(2)
+        wait_for_status(warns=False)
+        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}")
+        wait_for_status(warns=True)
+        wait_until("the log has the warning", lambda: group.servers[2].output().count(warning) == 1)
+        group.stop(2)
+        start(2)
+        wait_until("the restart repeats the warning", lambda: group.servers[2].output().count(warning) == 2)
+        wait_for_status(warns=True)
+
+        (documented,) = re.findall(r"`(server\.4=\S*;;\S*)`", PAGE.read_text())
+        own = {
+            "server.4": "server.2",
+            "10.0.0.4": "127.0.0.1",
+            "2888": quorum[2],
+            "3888": election[2],
+            "2281": secure[2],
+        }
+        add(re.sub("|".join(map(re.escape, own)), lambda found: str(own[found[0]]), documented))
+        wait_for_status(warns=False)
+        assert "without TLS" not in group.servers[1].output()
