@@ -34,7 +34,10 @@ async def members(
     context: CommandContext,
     add: Annotated[
         list[str] | None,
-        typer.Option(metavar="SERVER", help="Add or replace a member: server.4=10.0.0.4:2888:3888;10.0.0.4:2181."),
+        typer.Option(
+            metavar="SERVER",
+            help="Add or replace a member: server.4=10.0.0.4:2888:3888;10.0.0.4:2181. Put ;; before a TLS address.",
+        ),
     ] = None,
     remove: Annotated[list[int] | None, typer.Option(metavar="ID", help="Remove a member.")] = None,
     version: Annotated[
