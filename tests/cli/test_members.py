@@ -59,7 +59,7 @@ def test_standalone_server_has_no_members():
         (["--remove", "3", "--add", "server.3=127.0.0.1:1:2"], 2, "member 3 is specified twice"),
         (["--add", "server.4=127.0.0.1:1:2", "--add", "server.4=127.0.0.1:3:4"], 2, "member 4 is specified twice"),
         (["--version", "5"], 2, "applies to a change"),
-        (["--remove", "2", "--remove", "3", "--add", "server.4=127.0.0.1:1:2"], 1, "--remove in the same command"),
+        (["--remove", "2", "--remove", "3", "--add", "server.4=127.0.0.1:1:2;3"], 1, "--remove in the same command"),
         (["--add", "garbage"], 1, "each --add must be like"),
     ],
 )

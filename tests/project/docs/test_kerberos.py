@@ -139,4 +139,4 @@ def test_kerberos_instructions_work():
         assert "10.0.0.3:2281" in first.run(f"trioquorum members {OPERATOR}")
         first.run(f"trioquorum export /billing billing.json {OPERATOR}")
         first.run(f"trioquorum import billing.json --to /copy {OPERATOR}")
-        assert first.run(f"trioquorum get /copy {OPERATOR}") == "billing\n"
+        assert first.run(f"trioquorum get /copy {OPERATOR}") == "billing"
