@@ -3,7 +3,7 @@
 import gc
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import BuiltinFunctionType
 from typing import Any, Final
 
@@ -11,6 +11,8 @@ from trioquorum.runtime import report_unknown_layout
 from trioquorum.runtime.parties import module_of
 
 ANYIO_BACKEND: Final = "anyio._backends._asyncio"
+
+_AWAITABLE_WRAPPERS: Final = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
 
 
 def on_trio() -> bool:
@@ -59,14 +61,67 @@ def find_anyio_scopes(task: Any) -> set[Any]:
 
 def is_unwinding(task: Any) -> bool:
     """Return whether a ``CancelledError`` is on its way to an asyncio task, or is being handled by it."""
-    asyncio, waiter, coroutine = sys.modules["asyncio"], getattr(task, "_fut_waiter", None), task.get_coro()
-    while coroutine is not None:
-        if any(type(each) is asyncio.CancelledError for each in gc.get_referents(coroutine)):
-            return True
-        coroutine = getattr(coroutine, "cr_await", None)
-    if getattr(task, "_must_cancel", False) or getattr(waiter, "_cancel_requested", False):  # The latter is ``gather``.
+    asyncio, waiter = sys.modules["asyncio"], getattr(task, "_fut_waiter", None)
+    if any(type(each) is asyncio.CancelledError for frame in _walk_frames(task) for each in frame):
         return True
-    return waiter is not None and (waiter.cancelled() or (isinstance(waiter, asyncio.Task) and waiter.cancelling() > 0))
+    if is_cancellation_pending(task) or getattr(waiter, "_cancel_requested", False):  # The latter is ``gather``.
+        return True
+    return isinstance(waiter, asyncio.Task) and waiter.cancelling() > 0
+
+
+def is_cancellation_pending(task: Any) -> bool:
+    """Return whether the next step of a suspended asyncio task begins with a ``CancelledError``."""
+    waiter = getattr(task, "_fut_waiter", None)
+    if getattr(task, "_must_cancel", False):
+        return True
+    if waiter is None or not waiter.done():
+        return False
+    # ``gather`` reports its cancellation as an exception.
+    return waiter.cancelled() or isinstance(getattr(waiter, "_exception", None), sys.modules["asyncio"].CancelledError)
+
+
+def find_handled_errors(task: Any) -> list[BaseException]:
+    """Return the exceptions of the ``except``, ``finally`` and ``async with`` handlers that a suspended task is in."""
+    # A coroutine's last referent is the exception that it handles, if any. Nested handlers keep theirs on its stack.
+    handlers = (frame for frame in _walk_frames(task) if frame and isinstance(frame[-1], BaseException))
+    return [each for frame in handlers for each in frame if isinstance(each, BaseException)]
+
+
+def _walk_frames(task: Any) -> Iterator[list[object]]:
+    """Yield the objects that each coroutine or generator of a suspended asyncio task refers to, outermost first."""
+    awaited = task.get_coro()
+    while awaited is not None:
+        referents = gc.get_referents(awaited)
+        if type(awaited).__name__ in _AWAITABLE_WRAPPERS:
+            awaited = next(iter(referents), None)
+        else:
+            yield referents
+            inner = (getattr(awaited, name, None) for name in ("cr_await", "ag_await", "gi_yieldfrom"))
+            awaited = next((each for each in inner if each is not None), None)
+
+
+def find_awaited_task_group(task: Any) -> object | None:
+    """Return the ``asyncio.TaskGroup`` at whose end a suspended task waits, if any."""
+    kind, waiter = sys.modules["asyncio"].TaskGroup, getattr(task, "_fut_waiter", None)
+    groups = (each for frame in _walk_frames(task) for each in frame if issubclass(type(each), kind))
+    return next((each for each in groups if waiter and getattr(each, "_on_completed_fut", None) is waiter), None)
+
+
+def has_leaked_cancellation(group: object) -> bool:
+    """Return whether an ``asyncio.TaskGroup`` whose body has ended normally has left ``Task.cancelling`` too high.
+
+    A group cancels its parent task when a child fails. Before Python 3.13, it then omits the call of ``uncancel``.
+    """
+    return sys.version_info < (3, 13) and bool(getattr(group, "_parent_cancel_requested", False))
+
+
+def find_cancelled_children(task: Any) -> list[Any]:
+    """Return the cancelled tasks that an asyncio task awaits: directly, in ``gather`` or in a group."""
+    if (group := find_awaited_task_group(task)) is not None:
+        return list(getattr(group, "_tasks", ())) if getattr(group, "_aborting", False) else []
+    waiter = getattr(task, "_fut_waiter", None)
+    children = getattr(waiter, "_children", [waiter])
+    return [each for each in children if hasattr(each, "cancelling") and each.cancelling()]
 
 
 def call_after_step(task: Any, callback: Callable[..., object]) -> None:
