@@ -472,7 +472,10 @@ class Request(Generic[T]):
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""
         if self.error is not None:
-            raise RequestFailed(self.error, request_path(self.op, self.body), getattr(self, "reason", ""))
+            reason = getattr(self, "reason", "")
+            if self.error is Code.UNIMPLEMENTED and self.op == Op.CREATE_TTL:
+                reason = "TTL znodes need the server setting extended_types_enabled (zookeeper.extendedTypesEnabled)"
+            raise RequestFailed(self.error, request_path(self.op, self.body), reason)
         return self.result
 
 

@@ -20,7 +20,7 @@ from trioquorum.client.link import Link
 from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
 from trioquorum.client.servers import Server
 from trioquorum.client.session_view import SessionView
-from trioquorum.errors import LinkClosed, name_cause
+from trioquorum.errors import LinkClosed, first_cause, name_cause
 from trioquorum.runtime.direct_stream import DirectStream, direct_io
 
 RECONNECT_DELAY_MS_MIN = 50  # delay after every server was tried once; doubles
@@ -28,6 +28,7 @@ RECONNECT_DELAY_MS_MAX = 1_000
 PROBE_MS_MIN = 100  # delay between probes for a writable server while connected read-only; doubles
 PROBE_MS_MAX = 60_000
 
+_REFUSED: Final = "ConnectionRefusedError: Connection refused"
 _NO_SERVER_TRIED: Final = "no server was tried yet"
 
 # How much a failure says about the ensemble. A server that is unreachable or silent has rank 0.
@@ -85,7 +86,9 @@ class Dialer:
         if isinstance(reason, anyio.EndOfStream):
             reason = "the server closed the connection"
         elif isinstance(reason, BaseException):
-            reason = name_cause(reason.__cause__ or reason)  # anyio's own error has no detail
+            cause = first_cause(reason.__cause__ or reason)  # anyio's own error has no detail
+            is_refused = isinstance(cause, ConnectionRefusedError) and isinstance(self.server, Server)
+            reason = _REFUSED if is_refused else name_cause(cause)  # The event loop's text repeats the address.
         self._last_failure = f"{self.server}: {reason}" if isinstance(self.server, Server) else reason
         self._failures.pop(id(self.server), None)
         self._failures[id(self.server)] = rank, self._last_failure
