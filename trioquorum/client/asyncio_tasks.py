@@ -8,14 +8,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final, Self
 
 import anyio
 
-from trioquorum.client.failures import common_reason, is_session_failure, reraise
-from trioquorum.runtime.loops import call_after_step, find_anyio_scopes, is_cancelled_by_anyio, is_unwinding
+from trioquorum.client.asyncio_scopes import OneShotScope
+from trioquorum.client.failures import common_reason, reraise
+from trioquorum.runtime.loops import is_cancelled_by_anyio
 
 NAME: Final = "trioquorum.client"
 
@@ -38,70 +38,6 @@ class _Task(asyncio.Task[None]):
 def is_client_task() -> bool:
     """Return whether the running task is a background task of a client, which ignores ``Task.cancel``."""
     return isinstance(asyncio.current_task(), _Task)
-
-
-class OneShotScope:
-    """A cancel scope that raises one ``CancelledError``, like ``asyncio.timeout``, so that cleanup can ``await``.
-
-    All scopes of a task share that cancellation, and the outermost cancelled one catches it. It is deferred while the
-    task handles another cancellation, which may be an inner timeout, or is inside an AnyIO shield.
-    """
-
-    _ENTERED: Final[ContextVar[list["OneShotScope"]]] = ContextVar("trioquorum.client.scopes")
-
-    def __init__(self) -> None:
-        self.cancel_called = False
-        self._task: asyncio.Task[Any] | None = None
-        self._interrupted: list[OneShotScope] = []  # the scopes that share the cancellation, once it is delivered
-
-    def __enter__(self) -> None:
-        self._task = task = asyncio.current_task()
-        assert task is not None
-        self._baseline, self._anyio_scopes = task.cancelling(), find_anyio_scopes(task)
-        self._stack = self._ENTERED.get([])
-        if not self._stack or self._stack[0]._task is not task:
-            self._stack = []
-            self._ENTERED.set(self._stack)
-        self._stack.append(self)
-        self._deliver()
-
-    def cancel(self) -> None:
-        """Cancel the block. Idempotent."""
-        self.cancel_called = True
-        self._deliver()
-
-    def _deliver(self, _: object = None) -> None:
-        if not self.cancel_called or self._interrupted or (task := self._task) is None or task.done():
-            return
-        if task is not asyncio.current_task() and not is_unwinding(task):  # A running task cannot be inspected.
-            self._baseline = task.cancelling()  # Code that swallows a cancellation leaves the count too high.
-        is_shielded = any(each.shield for each in find_anyio_scopes(task) - self._anyio_scopes)
-        if is_shielded or task.cancelling() > self._baseline or task is asyncio.current_task():
-            call_after_step(task, self._deliver)
-            return
-        interrupted = [each for each in self._stack if not each._interrupted]
-        for each in interrupted:
-            each._interrupted, each._baseline = interrupted, self._baseline
-        task.cancel()
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        task, self._task = self._task, None
-        if task is None:
-            return False
-        self._stack.remove(self)
-        cancelled = [each for each in self._interrupted or [self] if each.cancel_called]
-        is_caught = bool(self._interrupted) and cancelled == [self]
-        if is_caught:
-            self._interrupted.clear()
-            task.uncancel()
-        elif self._interrupted:
-            self._interrupted.remove(self)
-        if task.cancelling() <= self._baseline:
-            return is_caught and isinstance(error, asyncio.CancelledError)
-        has_failed_in_cleanup = error is not None and isinstance(error.__context__, asyncio.CancelledError)
-        if (cancelled or has_failed_in_cleanup) and (error is None or is_session_failure(error)):
-            raise asyncio.CancelledError  # Otherwise a recipe would retry, and never be cancelled again.
-        return False
 
 
 class Group:

@@ -153,9 +153,9 @@ def connect(
     starts can already use the client.
 
     A server that has lost its quorum normally serves no clients, but the server setting ``read_only_enabled`` lets it
-    keep answering reads. ``read_only=True`` allows the client to use such a server. A session that this server grants
-    is temporary and ends with the connection, after which the client tries to resume its previous session, if it had
-    one, on a server with a quorum.
+    keep answering reads. ``read_only=True`` lets a client that starts during the outage use such a server, with a
+    temporary session that ends with the connection. A client that already has a session cannot read until the quorum
+    is back, because such a server cannot resume sessions. Use a cache to keep values through an outage.
 
     All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
     every request and response, so that a test can record them. By default, the client does not start a new session when
@@ -227,7 +227,8 @@ def connect_tcp(
         on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
             that this function or a watcher raises are logged.
         read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads
-            without a quorum. Such a server may return stale data, and refuses writes with the code NOTREADONLY.
+            without a quorum. Such a server may return stale data, and refuses writes with the code NOTREADONLY. A
+            client that already has a session cannot use it, and waits for a quorum.
         sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
         renew: True always starts a new session when the session expires, and False never does. By default, the client

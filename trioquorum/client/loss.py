@@ -10,6 +10,9 @@
    such a report.
 
 Both clients follow them, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no rule.
+
+These rules do not stop the holder's code. ``asyncio_scopes.py`` cancels it on asyncio, and ``blocking/waits.py`` ends
+the calls in which a thread waits for other clients.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 from weakref import WeakSet
 
 from trioquorum.client.ownership import Claim
@@ -47,10 +50,14 @@ class Hold:
         """Why the hold was marked as lost; empty until then."""
         self.gone = ""
         """Why the znode no longer exists; empty until that is known. A lapsed lease alone does not delete it."""
+        self.lost_at = math.inf
+        """When the hold was marked as lost."""
         self.reported_at = math.inf
         """When a handle first reported the loss to the program."""
         self.listeners: list[Callable[[], object]] = []
         """Called on the event loop when the hold is marked as lost, and again when its znode is gone."""
+        self.report_listeners: list[Callable[[], object]] = []
+        """Called in the program's own task or thread whenever a handle reports the loss to it."""
         self.on_overdue: Callable[[], object] = lambda: None
         self.siblings: Sequence[Hold] = ()
         """All holds of its ``MultiLock``, which are lost and reported together."""
@@ -82,6 +89,8 @@ class Hold:
         if reason := self.loss_reason():
             for hold in self.siblings or (self,):
                 hold.reported_at = min(hold.reported_at, self.lease.clock())
+                for listener in tuple(hold.report_listeners):
+                    listener()
         return reason
 
     @property
@@ -105,7 +114,15 @@ class Hold:
         before = self.reason, self.gone
         self.reason, self.gone = self.reason or reason, self.gone or (reason if is_gone else "")
         if (self.reason, self.gone) != before:
+            self.lost_at = min(self.lost_at, self.lease.clock())
             for listener in tuple(self.listeners):
                 listener()
             for hold in () if self.is_orderly else self.siblings:
                 hold.lose("another lock of its MultiLock is no longer held")
+
+
+class HeldLock(NamedTuple):
+    """The znode that a block holds, and its state."""
+
+    path: str
+    hold: Hold

@@ -16,6 +16,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from trioquorum.client.failures import common_reason, reraise
+from trioquorum.client.loss import HeldLock
 from trioquorum.runtime.loops import on_trio
 
 
@@ -39,13 +40,17 @@ async def task_group() -> AsyncIterator[TaskGroup]:
         reraise(alone)
 
 
-def cancel_scope() -> anyio.CancelScope:
-    """Return a scope for the program's code. It cancels every ``await`` on Trio, and only one on asyncio."""
+def cancel_scope(lock: HeldLock | None = None) -> anyio.CancelScope:
+    """Return a scope for the program's code. It cancels every ``await`` on Trio, and at first only one on asyncio.
+
+    Pass ``lock`` for the block that holds it; ``asyncio_scopes`` then makes sure that the block ends.
+    """
     if on_trio():
         return anyio.CancelScope()
-    from trioquorum.client.asyncio_tasks import OneShotScope, is_client_task
+    from trioquorum.client.asyncio_scopes import OneShotScope
+    from trioquorum.client.asyncio_tasks import is_client_task
 
-    return anyio.CancelScope() if is_client_task() else cast("anyio.CancelScope", OneShotScope())
+    return anyio.CancelScope() if is_client_task() else cast("anyio.CancelScope", OneShotScope(lock))
 
 
 class Background(NamedTuple):

@@ -13,6 +13,10 @@ Python cannot cancel a thread, so the code in a ``with lock as handle:`` block k
 calls on the lock's own client once its znode is gone. The client keeps that znode until the thread has left the block,
 but for at most one session timeout after the handle has reported a lapsed lease.
 
+A lost handle also makes a call in its block raise ``SessionExpiredError`` if that call waits for other clients, as on
+an empty queue or a closed barrier. A wait for a lock may continue until one session timeout after the loss, and so may
+a wait whose own timeout expires by then.
+
 A client can be used after ``fork``. In the child process, the first call opens a new session, and caches resume their
 updates. Locks and leaderships stay with the parent, so in the child ``handle.lost`` is true and ``is_leader`` is false.
 """

@@ -19,7 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import trio
 
-from trioquorum.client.callbacks import reject_coroutine, require_sync
+from trioquorum.client.callbacks import LOGGER, reject_coroutine, require_sync
 from trioquorum.client.loss import CLOSED, RELEASED
 from trioquorum.client.ownership import Claim
 from trioquorum.client.recipes.handles import LockHandle, get_hold, held_handles
@@ -281,6 +281,15 @@ async def _lose_when_cancelled(block: Block, finished: trio.Event) -> None:
     finally:
         if not finished.is_set():
             block.lose(RELEASED)
+            await _warn_unless_finished(block.held[-1], finished)  # noqa: ASYNC102 - it is shielded
+
+
+async def _warn_unless_finished(handle: LockHandle, finished: trio.Event) -> None:
+    with trio.move_on_after(get_hold(handle).lease.timeout_s, shield=True):
+        await finished.wait()
+        return
+    problem = "the work under %s has not returned, a session timeout after it was told to stop; %s"
+    LOGGER.warning(problem, handle.path, "it must check handle.lost, and return when that is true")
 
 
 class BlockHost(Protocol):

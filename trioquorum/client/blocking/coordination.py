@@ -78,7 +78,7 @@ class Partition(_Recipe[recipes.Partition]):
         """
         thread = self._shared.running()
         adapted = in_thread(thread, work, _item)
-        thread.run(partial(self._recipe_for_thread(thread).run, adapted))
+        thread.run_recipe(partial(self._recipe_for_thread(thread).run, adapted))
 
 
 class Queue(_Recipe[recipes.Queue]):
@@ -131,7 +131,7 @@ class Queue(_Recipe[recipes.Queue]):
             finally:
                 self._stopping = self._stopping and queue._runs > 0
 
-        thread.run(run)
+        thread.run_recipe(run)
 
     def stop(self) -> None:
         """Make this object's ``run`` calls return after their current entry; safe in a signal handler or a job."""

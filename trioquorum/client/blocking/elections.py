@@ -118,7 +118,7 @@ class Election(_Recipe[recipes.Election], InterruptSafeContext[Candidacy], Leade
             SessionExpiredError: the election or the client was closed before ``work`` had finished.
         """
         thread = self._shared.running()
-        return thread.run(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, _handle), name))
+        return thread.run_recipe(partial(self._recipe_for_thread(thread).run, in_thread(thread, work, _handle), name))
 
     def standing(self, name: bytes = b"") -> AbstractContextManager[Candidacy]:
         """Return a block like ``with election:``, for a candidate with this ``name``."""

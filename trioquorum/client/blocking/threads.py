@@ -31,6 +31,7 @@ from typing import Any, Final, TypeVar, cast
 import trio
 
 from trioquorum.client.blocking.blocks import Block, WorkExited, current_blocks
+from trioquorum.client.blocking.waits import WaitGuard
 from trioquorum.client.callbacks import LOGGER, call_logged, require_sync
 from trioquorum.client.client import Client as AsyncClient
 from trioquorum.client.clock import elapsed_s
@@ -39,6 +40,7 @@ from trioquorum.client.lease import CLOSED
 from trioquorum.client.lifecycle import CLOSE_GRACE_FRACTION
 from trioquorum.client.record import check_call, current_scopes, fencing_holds, own_paths, reset_record
 from trioquorum.client.session import Session
+from trioquorum.client.waits import WAIT_GUARD, waiting_for_others
 from trioquorum.client.watches import Table, Watcher
 from trioquorum.errors import Code, RequestFailed, leaves
 from trioquorum.process.latch import Latch
@@ -173,7 +175,7 @@ class ClientThread:
 
     def prepare(self, work: Callable[[], Awaitable[T]], scope: trio.CancelScope) -> ThreadTask[T]:
         """Return an unstarted task that runs ``work`` in ``scope``. Closing cancels it, unless a job started it."""
-        in_job, paths = self.in_job, own_paths()
+        in_job, paths, holds = self.in_job, own_paths(), fencing_holds()
 
         async def task() -> T:
             if not in_job:
@@ -181,6 +183,7 @@ class ClientThread:
                     raise self.closed_error()
                 self.on_close.add(scope.cancel)
             reset_record(paths)
+            WAIT_GUARD.set(WaitGuard(scope, holds) if holds else None)
             self._tasks += 1
             try:
                 with scope:
@@ -209,6 +212,16 @@ class ClientThread:
                     if isinstance(each, WorkExited):
                         raise each.error from None  # noqa: ASYNC104 - not async code
                 raise
+
+    def run_recipe(self, run: Callable[[], Awaitable[T]]) -> T:
+        """Run the ``run`` method of a recipe. It can last forever, so all of it counts as a wait for other clients."""
+
+        async def wait() -> T:
+            with waiting_for_others():
+                WAIT_GUARD.set(None)
+                return await run()
+
+        return self.run(wait)
 
     def _cancel_and_wait(self, task: ThreadTask[Any]) -> None:
         try:
@@ -334,7 +347,8 @@ class SharedClient:
                 return block.thread
         thread = self._thread
         if thread is None:
-            raise RequestFailed(Code.SESSIONEXPIRED, "", "the client is not started, or closed")
+            advice = "call start() first, or use `with Client(...) as client:`"
+            raise RequestFailed(Code.SESSIONEXPIRED, "", f"the client is not started, or closed; {advice}")
         return thread if thread.pid == os.getpid() else self.start(wait=wait)
 
     def start(self, *, wait: bool | None = None) -> ClientThread:

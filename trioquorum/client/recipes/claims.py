@@ -45,6 +45,9 @@ class SharedLock(Generic[W]):
 
         Deprecated: read ``handle.lost`` instead. This property is false while another running thread or task is the
         holder. Reading it releases nothing, but a result of False reports a loss, as ``handle.lost`` does.
+
+        Do not make ``release`` depend on this property. If a lost lock is not released, the caller's calls on the
+        lock's client can fail for one session timeout.
         """
         own = self._claims.find_own()
         ended = (tenure for claim, tenure in self._claims._held().items() if claim.holder.has_ended())

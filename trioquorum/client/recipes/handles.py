@@ -94,7 +94,11 @@ class LockHandle:
         return read(self._hold) or (RELEASED if self._lost.is_set else "")
 
     def check(self) -> None:
-        """Raise ``SessionExpiredError`` if the lock is lost. An async block is still cancelled, even during cleanup."""
+        """Raise ``SessionExpiredError`` if the lock is lost.
+
+        If the task of an asyncio block learns of the loss here or from ``lost``, its cancellation waits for up to one
+        session timeout, so that its cleanup completes. On Trio, shield the cleanup.
+        """
         self._check(Hold.report_loss)
 
     def _check(self, read: Callable[[Hold], str] = Hold.loss_reason) -> None:

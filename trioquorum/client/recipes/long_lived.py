@@ -15,6 +15,7 @@ from trioquorum.client.client import Client
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.record import lift_fences
 from trioquorum.client.tasks import beside
+from trioquorum.client.waits import waiting_for_others
 from trioquorum.errors import Code, RequestFailed
 
 
@@ -126,7 +127,8 @@ class LongLived(ABC):
         if self._version.number <= seen:
             if self._task is None or self._task.finished.is_set():
                 self._raise_if_stopped()
-            await self._version.incremented.wait()
+            with waiting_for_others():
+                await self._version.incremented.wait()
         if self._task is not None and self._task.failure is not None:
             raise self._task.failure
         return self._version.number

@@ -15,7 +15,7 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.failures import is_session_failure
-from trioquorum.client.loss import RELEASED, Hold
+from trioquorum.client.loss import RELEASED, HeldLock, Hold
 from trioquorum.client.recipes.handles import LockHandle, get_hold
 from trioquorum.client.recipes.retry import abandon_watch, remove, retry_call
 from trioquorum.client.recipes.worker_threads import track_executor_calls, wait_until_unused
@@ -131,7 +131,8 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
     """Run the block under a held ``place``: cancel it and raise SESSIONEXPIRED as soon as the place is lost."""
     place._check()
     track_executor_calls()
-    hold, scope, cancellation = get_hold(place), Scope(), cancel_scope()
+    hold, scope = get_hold(place), Scope()
+    cancellation = cancel_scope(HeldLock(place.path, hold))
     hold.listeners.append(cancellation.cancel)
     scope.add(place).enter()
     scope.is_fenced = True

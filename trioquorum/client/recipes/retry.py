@@ -16,6 +16,7 @@ from trioquorum.client.client import Client
 from trioquorum.client.core import State
 from trioquorum.client.failures import Backoff, FailureKind, classify, record_refusals, retry_call as retry_call
 from trioquorum.client.lease import CLOSED
+from trioquorum.client.waits import waiting_for_others
 from trioquorum.client.watches import Watcher, WatchEvent
 from trioquorum.errors import Code, QueryTimedOut, RequestFailed, TimedOut
 
@@ -39,9 +40,10 @@ class Change:
         if state.ended:
             self._event.set()
 
-    async def wait(self) -> None:
-        """Wait until the watch fires or the session ends."""
-        await self._event.wait()
+    async def wait(self, *, is_for_lock: bool = False) -> None:
+        """Wait until the watch fires or the session ends. ``is_for_lock`` marks a wait for the holder of a lock."""
+        with nullcontext() if self._event.is_set() else waiting_for_others(is_for_lock=is_for_lock):
+            await self._event.wait()
 
 
 @contextmanager

@@ -1,0 +1,119 @@
+"""During a handover, a thread's waits for other clients end, and its other calls keep working."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from tests.kit.launcher import wait_until
+from trioquorum.client import SessionExpiredError, TimedOut, blocking
+from trioquorum.testing import ZooKeeper
+
+pytestmark = pytest.mark.realtime
+
+SOON_S = 25
+
+
+@contextmanager
+def handed_over(server, path, work, *, is_overdue=False):
+    """Run ``work(client, handle)`` as a leader, and yield a function that starts the handover."""
+
+    def lead(handle):
+        started.set()
+        with suppress(SessionExpiredError):
+            work(holder, handle)
+        wait_until("the handover", lambda: handle.lost)
+
+    started = threading.Event()
+    with ThreadPoolExecutor(2) as pool, blocking.Client(server.hosts) as holder:
+        election = blocking.Election(holder, f"{path}-leader")
+        running = pool.submit(election.run, lead)
+        assert started.wait(SOON_S)
+        (hold,) = (lease := holder._client.shared_session.lease).holds
+        if is_overdue:
+            hold.lost_at = lease.clock() - lease.timeout_s
+        yield lambda: pool.submit(election.close)
+        assert isinstance(running.exception(SOON_S), SessionExpiredError)
+
+
+def enter(block):
+    with block as value:
+        return value
+
+
+def wait_for_change(client, path):
+    with blocking.ChildrenCache(client, path) as cache:
+        while True:
+            cache.changed()
+
+
+WAITS = {
+    "queue": lambda client, path: enter(blocking.Queue(client, f"{path}-queue").taken()),
+    "queue with a long timeout": lambda client, path: enter(blocking.Queue(client, f"{path}-queue").taken(timeout=999)),
+    "queue worker": lambda client, path: blocking.Queue(client, f"{path}-queue").run(id),
+    "barrier": lambda client, path: blocking.Barrier(client, path).wait(),
+    "double barrier": lambda client, path: enter(blocking.DoubleBarrier(client, path, 2).together()),
+    "partition": lambda client, path: blocking.Partition(client, path, ["item"]).run(id),
+    "cache": wait_for_change,
+}
+
+
+@pytest.mark.parametrize("is_lost_first", [False, True])
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_handover_ends_a_wait_and_progress_can_still_be_saved(wait, is_lost_first, server, client, path):
+    def work(holder, handle):
+        wait_until("the handover", lambda: handle.lost or not is_lost_first)
+        with pytest.raises(SessionExpiredError):
+            WAITS[wait](holder, path)
+        holder.set(path, b"saved")
+
+    client.ensure(path)
+    with handed_over(server, path, work) as close:
+        for _ in range(20):  # The wait usually begins within these round trips; either order must work.
+            client.sync(path)
+        close()
+    assert client.get(path)[0] == b"saved"
+
+
+def test_calls_that_need_not_wait_or_soon_time_out_keep_working(server, client, path):
+    def work(holder, handle):
+        wait_until("the handover", lambda: handle.lost)
+        (queue := blocking.Queue(holder, f"{path}-queue")).put(b"job")
+        assert enter(queue.taken()) == b"job"
+        with pytest.raises(TimedOut):
+            enter(queue.taken(timeout=0.05))
+        assert blocking.Barrier(holder, f"{path}-open").wait()
+        with blocking.Members(holder, f"{path}-members").joined():
+            holder.create(path, b"saved")
+
+    with handed_over(server, path, work) as close:
+        close()
+    assert client.get(path)[0] == b"saved"
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+@pytest.mark.parametrize("new_lock", [blocking.Lock, lambda client, path: blocking.Semaphore(client, path, 1)])
+def test_a_wait_for_a_lock_continues_for_one_session_timeout(new_lock, is_overdue, server, client, path):
+    def work(holder, handle):
+        wait_until("the handover", lambda: handle.lost)
+        try:
+            with new_lock(holder, f"{path}-progress"):
+                holder.create(path, b"saved")
+        finally:
+            finished.set()
+
+    finished = threading.Event()
+    with handed_over(server, path, work, is_overdue=is_overdue) as close, new_lock(client, f"{path}-progress"):
+        close()
+        assert finished.wait(SOON_S if is_overdue else 0.3) is is_overdue
+    assert (client.exists(path) is None) is is_overdue
+
+
+@pytest.mark.slow
+def test_work_that_does_not_return_after_a_handover_is_reported(path, caplog):
+    def work(holder, handle):
+        wait_until("the warning", lambda: any(f"{handle.path} has not returned" in each for each in caplog.messages))
+
+    with ZooKeeper(1, {"tick_time_ms": 100}) as server, handed_over(server, path, work) as close:
+        close()

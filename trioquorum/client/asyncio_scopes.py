@@ -1,0 +1,209 @@
+"""The cancellation of the program's code on asyncio, after a lost lock, a handover or a shutdown.
+
+Two things must never happen: cleanup is interrupted, or code keeps running without its lock. Cancelling every
+``await``, as AnyIO does, causes the first. Cancelling only once causes the second, because ordinary code swallows a
+cancellation by accident, for example in ``asyncio.wait_for`` or while it awaits a helper task that it has cancelled.
+
+A block that holds a lock therefore passes through three states:
+
+1. It runs until it is told to stop: either its task sees the loss on its handle, or it gets one ``CancelledError``.
+2. For one session timeout, nothing interrupts it. It may be cleaning up, even if it handles no exception.
+3. It is then overdue, and is cancelled at every ``await`` until it ends. Handlers of a cancellation and AnyIO shields
+   are exempt. So is a handler of the loss that is running when a swallowed cancellation becomes overdue.
+
+``recipes/places.py`` opens a scope for each lock. Recipes open further scopes around it for their handovers.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final
+
+from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.failures import is_session_failure
+from trioquorum.client.loss import HeldLock
+from trioquorum.errors import SessionExpiredError, leaves
+from trioquorum.runtime import loops
+
+REPEAT_INTERVAL_S: Final = 0.25
+REPEATS_PER_INTERVAL_MAX: Final = 8
+"""Consecutive awaits that are cancelled at once. The limit keeps a loop that swallows them all from spinning."""
+
+
+class OneShotScope:
+    """A cancel scope that raises one ``CancelledError``, like ``asyncio.timeout``, so that cleanup can ``await``.
+
+    All scopes of a task share that cancellation, and the outermost cancelled one catches it. It is deferred while the
+    task handles another cancellation, which may be an inner timeout, or is inside an AnyIO shield. Only a scope with a
+    ``lock`` repeats it.
+    """
+
+    _ENTERED: Final[ContextVar[list["OneShotScope"]]] = ContextVar("trioquorum.client.scopes")
+
+    def __init__(self, lock: HeldLock | None = None) -> None:
+        self.cancel_called = False
+        self._task: asyncio.Task[Any] | None = None
+        self._interrupted: list[OneShotScope] = []  # the scopes that share the cancellation, once it is delivered
+        self._lock = lock
+        self._timer: asyncio.TimerHandle | None = None  # set once the block is told to stop
+        self._has_seen_loss = self._is_overdue = self._has_warned = False
+        self._repeats_left = 0
+        self._exempt_errors: list[BaseException] = []
+        self._task_groups: set[object] = set()  # those that the task has waited for while a scope was cancelled
+
+    def __enter__(self) -> None:
+        self._task = task = asyncio.current_task()
+        assert task is not None
+        self._stack = self._ENTERED.get([])
+        if not self._stack or self._stack[0]._task is not task:
+            self._stack = []
+            self._ENTERED.set(self._stack)
+        self._stack.append(self)
+        self._task_groups = self._stack[0]._task_groups
+        self._baseline, self._anyio_scopes = self._count_cancellations(task), loops.find_anyio_scopes(task)
+        if self._lock is not None:
+            self._lock.hold.report_listeners.append(self._on_report)
+        if self.cancel_called:
+            self._follow_task()
+
+    def cancel(self) -> None:
+        """Cancel the block. Idempotent."""
+        if not self.cancel_called:
+            self.cancel_called = True
+            self._follow_task()
+
+    def _follow_task(self, _: object = None) -> None:
+        """Deliver the cancellation if it is due, now and after each step of the task, until the block ends."""
+        if (task := self._task) is not None and not task.done():
+            self._deliver(task)
+            loops.call_after_step(task, self._follow_task)
+
+    def _deliver(self, task: asyncio.Task[Any]) -> None:
+        if task is asyncio.current_task():  # A running task cannot be inspected.
+            return
+        if (group := loops.find_awaited_task_group(task)) is not None and not _handles_cancellation(task):
+            self._task_groups.add(group)
+        if not self._interrupted and self._may_interrupt(task):
+            interrupted = [each for each in self._stack if not each._interrupted]
+            for each in interrupted:
+                each._interrupted, each._baseline = interrupted, self._baseline
+            task.cancel()
+        if self._interrupted:
+            for each in self._stack[self._stack.index(self) :]:
+                if each._interrupted:
+                    each._start_timeout(task)
+                    each._repeat()
+
+    def _count_cancellations(self, task: asyncio.Task[Any]) -> int:
+        """Return ``Task.cancelling`` without the cancellations of task groups, which the program did not send."""
+        return task.cancelling() - sum(map(loops.has_leaked_cancellation, self._task_groups))
+
+    def _may_interrupt(self, task: asyncio.Task[Any]) -> bool:
+        if not loops.is_unwinding(task):  # Code that swallows a cancellation leaves the count too high.
+            self._baseline = self._count_cancellations(task)
+        errors = loops.find_handled_errors(task)  # A child task or a thread may have raised the loss.
+        if any(each._is_loss(error) for each in self._stack for error in errors):
+            self._record_seen_loss(task)
+        if any(each._has_seen_loss and not each._is_overdue for each in self._stack):
+            return False
+        is_cancelled = self._count_cancellations(task) > self._baseline
+        is_group_failing = loops.has_leaked_cancellation(loops.find_awaited_task_group(task))
+        return not (is_cancelled or is_group_failing or self._is_shielded(task))
+
+    def _is_shielded(self, task: asyncio.Task[Any]) -> bool:
+        return any(each.shield for each in loops.find_anyio_scopes(task) - self._anyio_scopes)
+
+    def _is_loss(self, error: BaseException) -> bool:
+        """Return whether ``error`` reports the loss of this scope's lock."""
+        paths = [each.path for each in leaves(error) if isinstance(each, SessionExpiredError)]
+        return self._lock is not None and self._lock.path in paths
+
+    def _on_report(self) -> None:
+        with suppress(RuntimeError):  # The handle was read in a thread without an event loop.
+            if (task := self._task) is not None and task is asyncio.current_task():
+                self._record_seen_loss(task)
+
+    def _record_seen_loss(self, task: asyncio.Task[Any]) -> None:
+        """Postpone the cancellation for every lock that the task has lost, because its cleanup leaves them all."""
+        for each in self._stack:
+            if each._lock is not None and each._lock.hold.loss_reason():
+                each._has_seen_loss = True
+                each._start_timeout(task)
+
+    def _start_timeout(self, task: asyncio.Task[Any]) -> None:
+        if self._lock is not None and self._timer is None:
+            self._timer = task.get_loop().call_later(self._lock.hold.lease.timeout_s, self._on_overdue, task)
+
+    def _on_overdue(self, task: asyncio.Task[Any]) -> None:
+        if task.done():
+            return
+        self._timer = task.get_loop().call_later(REPEAT_INTERVAL_S, self._on_overdue, task)
+        if not self._is_overdue and self._interrupted:
+            self._exempt_errors = list(filter(self._is_loss, loops.find_handled_errors(task)))
+        self._is_overdue, self._repeats_left = True, REPEATS_PER_INTERVAL_MAX
+        for each in self._stack:
+            if each.cancel_called:
+                each._deliver(task)
+
+    def _is_exempt(self, task: asyncio.Task[Any]) -> bool:
+        handles_loss = any(each in self._exempt_errors for each in loops.find_handled_errors(task))
+        return handles_loss or _handles_cancellation(task) or self._is_shielded(task)
+
+    def _repeat(self, _: object = None) -> None:
+        """Cancel the overdue block's task again, or those of its child tasks that have swallowed the cancellation."""
+        if self._repeats_left <= 0 or not self._interrupted or self._task is None or self._lock is None:
+            return
+        if tasks := _find_running_tasks(self._task, self._is_exempt):
+            self._repeats_left -= 1
+        for task in tasks:
+            if not self._has_warned:
+                self._has_warned = True
+                problem = "task %r still runs under %s, a session timeout after it was told to stop; %s"
+                LOGGER.warning(problem, task.get_name(), self._lock.path, "cancelling it until it leaves the block")
+            if task is self._task:
+                task.uncancel()  # The new cancellation replaces the swallowed one.
+                for each in self._interrupted:
+                    each._baseline = self._count_cancellations(task)
+            task.cancel()
+            loops.call_after_step(task, self._repeat)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        task, self._task = self._task, None
+        if task is None:
+            return False
+        self._stack.remove(self)
+        if self._lock is not None:
+            self._lock.hold.report_listeners.remove(self._on_report)
+        if self._timer is not None:
+            self._timer.cancel()
+        cancelled = [each for each in self._interrupted or [self] if each.cancel_called]
+        is_caught = bool(self._interrupted) and cancelled == [self]
+        if is_caught:
+            self._interrupted.clear()
+            task.uncancel()
+        elif self._interrupted:
+            self._interrupted.remove(self)
+        if self._count_cancellations(task) <= self._baseline:
+            return is_caught and isinstance(error, asyncio.CancelledError)
+        has_failed_in_cleanup = error is not None and isinstance(error.__context__, asyncio.CancelledError)
+        if (cancelled or has_failed_in_cleanup) and (error is None or is_session_failure(error)):
+            raise asyncio.CancelledError  # Otherwise a recipe would retry, and never be cancelled again.
+        return False
+
+
+def _handles_cancellation(task: asyncio.Task[Any]) -> bool:
+    return any(isinstance(each, asyncio.CancelledError) for each in loops.find_handled_errors(task))
+
+
+def _find_running_tasks(
+    task: asyncio.Task[Any], is_exempt: Callable[[asyncio.Task[Any]], bool]
+) -> list[asyncio.Task[Any]]:
+    """Return the tasks that keep running after a cancellation: ``task``, or the cancelled tasks that it waits for."""
+    if task.done() or loops.is_cancellation_pending(task):
+        return []
+    if loops.find_awaited_task_group(task) is None and is_exempt(task):
+        return []
+    if children := loops.find_cancelled_children(task):
+        return [each for child in children for each in _find_running_tasks(child, is_exempt)]
+    return [] if is_exempt(task) else [task]
