@@ -120,8 +120,8 @@ def find_cancelled_children(task: Any) -> list[Any]:
     if (group := find_awaited_task_group(task)) is not None:
         return list(getattr(group, "_tasks", ())) if getattr(group, "_aborting", False) else []
     waiter = getattr(task, "_fut_waiter", None)
-    children = getattr(waiter, "_children", [waiter])
-    return [each for each in children if hasattr(each, "cancelling") and each.cancelling()]
+    children = [each for each in getattr(waiter, "_children", [waiter]) if hasattr(each, "cancelling")]
+    return [each for each in children if not each.done() and each.cancelling()]
 
 
 def call_after_step(task: Any, callback: Callable[..., object]) -> None:
