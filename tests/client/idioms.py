@@ -201,6 +201,8 @@ async def catch_then_clean_up(term):
     with suppress(asyncio.CancelledError):
         await term.work()
     await term.clean_up()
+    if term.recipe in term.instance.stopped:
+        raise asyncio.CancelledError  # A queue entry is consumed unless the program's own cancellation propagates.
 
 
 ASYNCIO_STYLES = {
@@ -349,9 +351,8 @@ class InstanceProcess:
         for line in self.process.stdout:
             for key, recipe, token, overlaps, state in json.loads(line):
                 if key not in self.copies:
-                    self.copies[key] = Term(
-                        self, recipe, LockHandle(recipe, token), list(map(self.copies.get, overlaps))
-                    )
+                    earlier = [self.copies[each] for each in overlaps]
+                    self.copies[key] = Term(self, recipe, LockHandle(recipe, token), earlier)
                     self.terms[recipe].append(self.copies[key])
                 vars(self.copies[key]).update(state)
 

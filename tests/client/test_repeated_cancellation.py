@@ -67,7 +67,7 @@ async def in_task_group(work):
 
 
 async def in_generator(work):
-    async def generate():
+    async def generate():  # noqa: ASYNC900
         yield await work
 
     async for _ in generate():
@@ -152,7 +152,7 @@ async def nested_handler():
         await forever()
     except asyncio.CancelledError:
         try:
-            raise OSError
+            raise OSError  # noqa: ASYNC104
         except OSError:
             await asyncio.sleep(3 * TIMEOUT_S)  # noqa: ASYNC102
         raise
