@@ -66,6 +66,8 @@ class Lease:
         """Holds whose znodes must not be deleted yet, including lost ones whose code is still running."""
         self.on_lost: Callable[[str], object] = lambda _: None
         """Called with the reason when holds are lost together with the lease."""
+        self.on_change: Callable[[], object] = lambda: None
+        """Called when the end of a lease has moved, for a holder that another process must stop in time."""
         self.session = 0
         self._renewed_at: float | None = None  # send time of the last renewal on this connection, if it was confirmed
         self._timer_due_at = math.inf
@@ -99,6 +101,7 @@ class Lease:
             self.timeout_s = timeout_s
             self.expires_at = min(self.expires_at, sent_at + timeout_s * LEASE_SHARE)
             self.written_at = -math.inf  # A heartbeat is due at once.
+            self.on_change()
 
     def on_timer(self, next_due_at: float) -> None:
         """Record that the previous timer has fired, to measure the event loop's lag, and when the next one is due."""
@@ -142,6 +145,7 @@ class Lease:
         if expires_at > self.expires_at:
             self.check_expiry()  # A hold that has been reported as lost stays lost.
             self.expires_at = expires_at
+            self.on_change()
 
     def check_expiry(self) -> None:
         """Mark all holds as lost if the lease has expired."""
