@@ -50,6 +50,8 @@ class Dialer:
         self.disconnected_at = session.clock.now()
         self.first_connect_timeout_s = math.inf
         """Timeout per server for the first connection, so that all are tried within the connect timeout."""
+        self.attempt_timeout_s = math.inf
+        """Timeout per server for every connection, for a holder that must reconnect well before its lease ends."""
         self._session = session
         self._reconnect_delay_ms_max = reconnect_delay_ms_max
         self._next_index = 0
@@ -128,7 +130,7 @@ class Dialer:
         await anyio.lowlevel.checkpoint()
         core, served, reached = self._session.core, False, False
         try:
-            try_s = core.timeout_ms / 1000 / len(self.dials)
+            try_s = min(core.timeout_ms / 1000 / len(self.dials), self.attempt_timeout_s)
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
                 self.attempt = attempt
                 if self._last_failure == _NO_SERVER_TRIED:
