@@ -11,7 +11,7 @@ import typer
 from typer.main import get_command, get_group
 
 from trioquorum.cli.fast_path import parse_arguments
-from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, OWN_PROCESS, Commands, reporting_interruptions
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, NEED_SEPARATOR, OWN_PROCESS, Commands, reporting_interruptions
 from trioquorum.portable import TYPER_EXPANDS_WILDCARDS
 
 Function = Callable[..., Any]
@@ -47,6 +47,7 @@ _TABLE: Final[dict[str, tuple[str, Callable[[Function], Function] | None]]] = {
     "check": ("serve.check", None),
     "ensemble": ("local.ensemble", None),
     "run": ("local.run", None),
+    "lock": ("lock.lock", _with_options),
     "status": ("monitor.status", _with_admin_options),
     "explain": ("monitor.explain", _with_admin_options),
     "tasks": ("monitor.tasks", _with_admin_options),
@@ -82,7 +83,7 @@ _TABLE: Final[dict[str, tuple[str, Callable[[Function], Function] | None]]] = {
 }
 """For each command: its function or group in this package, and the wrapper that adds its connection options."""
 
-FAST_COMMANDS: Final = frozenset(name for name, (_, wrap) in _TABLE.items() if wrap is not None or name == "serve")
+FAST_COMMANDS: Final = frozenset({"serve", *(name for name, (_, wrap) in _TABLE.items() if wrap)} - NEED_SEPARATOR)
 """The commands that ``cli/fast_path.py`` tries to parse: the server and its clients."""
 
 _CONTEXT_SETTINGS: Final = {"run": {"allow_interspersed_args": False}}
@@ -91,7 +92,8 @@ SECTIONS: Final = {
     "Run servers": ("serve", "check", "ensemble", "run", "members", "handover", "takeover", "simulate"),
     "Monitor": ("status", "watch", "explain", "top", "sessions", "tasks"),
     "Read and write znodes": (
-        "ls", "tree", "get", "stat", "set", "create", "delete", "follow", "acl", "digest", "quota", "prompt",
+        "ls", "tree", "get", "stat", "set", "create", "delete", "follow", "acl", "digest", "quota", "lock",
+        "prompt",
     ),
     "History and data": (
         "history", "undo", "export", "import", "backup", "restore", "recover", "purge", "log", "snapshot",

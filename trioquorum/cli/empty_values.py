@@ -13,7 +13,7 @@ import typer
 
 from trioquorum.process.lifecycle import Exit
 
-MAY_BE_EMPTY: Final = frozenset({("set", "value"), ("create", "value"), ("run", "command")})
+MAY_BE_EMPTY: Final = frozenset({("set", "value"), ("create", "value"), ("run", "command"), ("lock", "command")})
 """The parameters, by command, that carry the user's own data: a znode's value, and the arguments of another program."""
 
 LAST_VALUE_WINS: Final = frozenset({"serve", "check", "ensemble", "run", "simulate"})

@@ -4,6 +4,7 @@ import errno
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import takewhile
 from typing import Any, Final
 
 import typer
@@ -15,6 +16,10 @@ from trioquorum.errors import leaves
 HELP_OPTIONS: Final = {"help_option_names": ["-h", "--help"]}
 
 ALIASES: Final = {"rm": "delete"}
+
+NEED_SEPARATOR: Final = frozenset({"lock"})
+"""The commands that take another program's command line after their own options. Without ``--``, they would take that
+program's options for their own."""
 
 OWN_PROCESS: Final = object()
 """The ``obj`` of the Typer context if the process exists only to run this command line."""
@@ -38,6 +43,8 @@ class Commands(TyperGroup):
         if name is not None and not ctx.resilient_parsing:
             if words and (equivalent := _EQUIVALENTS.get((name, words[0]))):
                 ctx.fail(f"`{name}` has no option {words[0]}; use `trioquorum {equivalent}`")
+            if name in NEED_SEPARATOR and _has_command_before_separator(ctx, command, words):
+                ctx.fail(f"`{name}` needs -- before the command, as in `trioquorum {name} /path -- COMMAND`")
             words = _protect_negative_numbers(command, words)
             refuse_empty_values(ctx, command, name, words)
             refuse_repeated_options(ctx, command, name, words)
@@ -58,6 +65,13 @@ class Commands(TyperGroup):
     def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
         """Return the names of the commands by the title of their help section."""
         return {"Commands": self.list_commands(ctx)}
+
+
+def _has_command_before_separator(parent: Any, command: Any, words: list[str]) -> bool:
+    """Return whether the argument ``command`` gets any of the ``words`` that precede ``--``."""
+    context = command.context_class(command, parent, resilient_parsing=True)
+    values, _, _ = command.make_parser(context).parse_args(list(takewhile("--".__ne__, words)))
+    return isinstance(found := values.get("command"), list | tuple) and bool(found)
 
 
 def _protect_negative_numbers(command: Any, words: list[str]) -> list[str]:

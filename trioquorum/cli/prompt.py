@@ -30,8 +30,8 @@ from trioquorum.errors import TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 
-SHELL_ONLY: Final = frozenset(("serve", "ensemble", "run", "takeover", "simulate", "prompt"))
-"""The commands that take over the process: they run servers, or a prompt."""
+SHELL_ONLY: Final = frozenset(("serve", "ensemble", "run", "lock", "takeover", "simulate", "prompt"))
+"""The commands that take over the process: they run servers, another program, or a prompt."""
 
 SESSION_COMMANDS: Final = ("login", "whoami", "sync")
 BUILTIN_COMMANDS: Final = ("quit", "exit", "help")

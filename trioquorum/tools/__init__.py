@@ -1,1 +1,1 @@
-"""Tools for operators, which the command line runs: backups, local ensembles, monitoring and migration."""
+"""Tools for operators, which the command line runs: backups, local ensembles, locks, monitoring and migration."""

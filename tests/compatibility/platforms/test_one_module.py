@@ -38,6 +38,10 @@ LINUX_ONLY = {
     "server/io_workers/process.py": r".*",
     "server/io_workers/processes.py": r"socket\.AF_UNIX|pass_fds=",
     "server/io_workers/sockets.py": r"socket\.send_fds",
+    # `trioquorum lock` refuses to run on Windows.
+    "tools/lock/command.py": r"os\.(waitpid|WNOHANG)|signal\.(SIG\w+|pthread_sigmask)",
+    "tools/lock/terminal.py": r".*",
+    "tools/lock/watchdog.py": r".*",
 }
 """The features that only Linux has, and the names that each module may use for them."""
 

@@ -1,0 +1,95 @@
+"""The command ``lock``: its options and messages. ``tools/lock`` does the work."""
+
+import math
+from typing import Annotated, Final
+
+import trio
+import typer
+
+from trioquorum.cli.connection import WAIT_S_MAX, ConnectionOptions
+from trioquorum.cli.znodes import complete_path, exit_with, reporting_request_errors
+from trioquorum.portable import CAN_EXEC
+from trioquorum.process.lifecycle import Exit
+from trioquorum.process.printable import printable
+from trioquorum.tree.paths import validate_path
+
+SESSION_TIMEOUT_S: Final = 30.0
+"""Long enough for servers with the default tick to replace a frozen leader before the command gets SIGTERM."""
+SESSION_TIMEOUT_S_MAX: Final = 2_000_000
+"""The protocol has 31 bits for the timeout in milliseconds."""
+
+
+def _refuse_nan(seconds: float | None) -> float | None:
+    if seconds is not None and math.isnan(seconds):
+        raise typer.BadParameter("expected a number of seconds")
+    return seconds
+
+
+def _check_path(path: str) -> str:
+    if path == "/" or not validate_path(path):
+        raise typer.BadParameter(f"{path!r} cannot be a lock; expected a path like /locks/name")
+    return path
+
+
+def lock(
+    options: ConnectionOptions,
+    path: Annotated[
+        str,
+        typer.Argument(help="The lock's znode, like /locks/name.", callback=_check_path, autocompletion=complete_path),
+    ],
+    command: Annotated[list[str], typer.Argument(help="The command and its arguments.", metavar="-- COMMAND...")],
+    session_timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--session-timeout",
+            metavar="SECONDS",
+            help=f"How long a failed holder keeps the lock [default: {SESSION_TIMEOUT_S:g}].",
+            min=0.1,
+            max=SESSION_TIMEOUT_S_MAX,
+            callback=_refuse_nan,
+        ),
+    ] = None,
+    timeout_s: Annotated[
+        float | None,
+        typer.Option(
+            "--timeout",
+            metavar="SECONDS",
+            help="Limit the wait for the lock; 0 does not wait.",
+            min=0,
+            max=WAIT_S_MAX,
+            callback=_refuse_nan,
+        ),
+    ] = None,
+    period_s: Annotated[
+        float | None,
+        typer.Option(
+            "--once-per",
+            metavar="SECONDS",
+            help="Exit silently with 0 if the command was already started within this time.",
+            min=1,
+            max=WAIT_S_MAX,
+            callback=_refuse_nan,
+        ),
+    ] = None,
+) -> None:
+    """Run a command while holding a lock, so that it runs on only one machine at a time.
+
+    The command is ended before another client can get the lock. It finds its fencing token in the environment variable
+    TRIOQUORUM_FENCING_TOKEN. The exit code is the command's own, 75 if the lock was not acquired, or 76 if it was lost.
+    """
+    if not CAN_EXEC:
+        exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
+    if not command[0].strip():
+        exit_with(Exit.CONFIG, "the name of the command is empty, perhaps from an unset shell variable")
+    from trioquorum.tools.lock.wrapper import NOT_ACQUIRED, Job, run_job
+
+    session_timeout_ms = round(1000 * (session_timeout_s or SESSION_TIMEOUT_S))
+    job = Job(path, command, None if session_timeout_s is None else session_timeout_ms, timeout_s, period_s)
+    try:
+        with reporting_request_errors(options, path):
+            outcome = trio.run(run_job, job, options.client(session_timeout_ms), options.identities())
+    except typer.Exit as failure:  # The codes of the other client commands could be mistaken for the command's own.
+        raise typer.Exit(Exit.CONFIG if failure.exit_code == Exit.CONFIG else NOT_ACQUIRED) from None
+    if outcome.reason:
+        exit_with(outcome.code, printable(outcome.reason))
+    raise typer.Exit(outcome.code)
