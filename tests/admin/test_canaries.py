@@ -346,6 +346,9 @@ class Deployment:
                 arguments.append(by_name.get(each.name, "/app"))
             elif each.required or each.opts[0] in given:
                 arguments += [each.opts[0], given.get(each.opts[0]) or by_name.get(each.name, "1")]
+        if name == ("lock",):  # It needs its own process. The output shows the environment that a command gets.
+            assert self._start(["lock", "/locked", *arguments[3:], "--", "env"], "lock.out").wait(120) == 0
+            return
         if name[0] in UNTIL_INTERRUPTED:
             process = self._start(arguments, f"{name[0]}.out")
             wait_until("it prints", lambda: self.clients["root"].set("/app", b"3") and self._has_output(name[0]), 60)

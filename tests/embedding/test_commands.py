@@ -1,6 +1,7 @@
 """Each command works on an embedded cluster, or says what to use instead."""
 
 import shlex
+import subprocess
 import sys
 
 import pytest
@@ -65,7 +66,9 @@ def places(tmp_path_factory):
 
 
 def test_every_command_is_tried():
-    tried = {line.split()[0] for line in WORKS | ADVISES} | NEED_STOPPED_INSTANCES | TAKE_NO_CLUSTER | {"follow"}
+    tried = (
+        {line.split()[0] for line in WORKS | ADVISES} | NEED_STOPPED_INSTANCES | TAKE_NO_CLUSTER | {"follow", "lock"}
+    )
     assert tried == {name for names in SECTIONS.values() for name in names}
 
 
@@ -98,6 +101,11 @@ def test_follow_prints_a_change(places, tmp_path):
         follower.check_alive()
     finally:
         follower.kill()
+
+
+def test_lock_runs_a_command(places):
+    command = [sys.executable, *MODULE, "lock", "/locked", *places["login"].split(), "--", "echo", "ran"]
+    assert subprocess.check_output(command, text=True) == "ran\n"
 
 
 @pytest.mark.parametrize("command", sorted(NEED_STOPPED_INSTANCES))

@@ -59,6 +59,7 @@ COMMANDS = [
     ("members", SESSION, "10.0.0.3:2281"),
     ("history /vault", HISTORY, "old-secret"),
     ("prompt <<< 'get /vault'", SESSION, "new-secret"),
+    ("lock /vault/lock -- echo locked", SESSION, "locked"),
     ("export /vault/secret-child child.json", SESSION, ""),
     ("import child.json --to /imported", SESSION, ""),
     ("create /created", SESSION, "/created"),
@@ -156,7 +157,8 @@ def run_command(machine, line, values, *awaited):
     """Run a command with the given value for each credential; None omits it. Return its success and its output."""
     options = " ".join(f"{each[0]} {value}" for each, value in values.items() if value and each is not FILE_ACCESS)
     user = values.get(FILE_ACCESS, "root")
-    command = f"COLUMNS=300 setpriv --reuid={user} trioquorum {line} {options}"
+    own_words, separator, program = line.partition(" -- ")
+    command = f"COLUMNS=300 setpriv --reuid={user} trioquorum {own_words} {options}{separator}{program}"
     if not line.startswith(STREAMS):
         done = machine.attempt(command)
         return done.returncode == 0, done.stdout
