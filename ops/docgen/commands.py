@@ -68,6 +68,7 @@ def _section(name: str, command: Any, shared: list[str], connection: list[str]) 
     usage += ["[OPTIONS]"] * any(row.startswith("- `-") for row in own)
     usage += [f"[{it}]" for it, row in rows.items() if it.startswith("-") and row in shared and row not in connection]
     usage += ["[CONNECTION_OPTIONS]"] * bool(connection)
+    usage.sort(key=lambda word: word.startswith("-- "))  # No option can follow another program's command line.
     yield f"### `{name}`\n\n`{' '.join(usage)}`\n"
     yield from (f"{paragraph}\n" for paragraph in _paragraphs(command))
     if own:
