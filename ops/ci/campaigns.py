@@ -120,6 +120,7 @@ def soak(night: Night) -> Iterator[Step]:
     """Real processes under partitions and kills."""
     for module, option, daily, full in (
         ("namespaces", "--minutes", 2, 30),
+        ("namespaces.lock_soak", "--minutes", 10, 10),
         ("crash_points", "--kills", 15, 200),
         ("java_kills", "--rounds", 2, 20),
     ):
