@@ -177,6 +177,17 @@ def test_celery_beat(reader, client):
     expect(standby, f"{shown}tasks.report")
 
 
+def test_command_under_a_lock(reader, zookeeper):
+    """The shell line, the systemd unit and the crontab line, with ``echo`` as the application."""
+    page = "ops/docs/tasks/scheduler.md"
+    [shell], [unit], [crontab] = (blocks(page, language) for language in ("sh", "ini", "text"))
+    assert f"`{shell.strip()}`" in read("README.md")
+    service, cron = re.search("^ExecStart=(.*)", unit, re.MULTILINE)[1], crontab.split(maxsplit=5)[5]
+    for line, shown in ((shell, "ran"), (service, "ran"), (cron, "ran"), (cron, "")):
+        words = line.partition(" -- ")[0].removeprefix("/opt/trioquorum/bin/").replace("zk1,zk2,zk3", zookeeper.hosts)
+        reader.finish(f"{words} -- echo ran", f"{shown}\n")
+
+
 def test_cron_job(reader):
     _, first, second = reader.open("ops/docs/tasks/scheduler.md", "beat.py", "nightly.py")
     reader.finish(*first)
