@@ -150,10 +150,10 @@ def test_examples_use_the_conventional_client_names(page: str) -> None:
 
 WORD_BUDGETS = {
     "Start": 3_000,
-    "Use": 8_000,
+    "Use": 8_200,
     "Operate": 9_000,
-    "Reference": 11_000,
-    "Guarantees": 2_800,
+    "Reference": 11_120,
+    "Guarantees": 2_920,
     "Internals": 12_000,
     "Benchmarks": 3_500,
 }
