@@ -33,9 +33,9 @@ def foreign(tmp_path_factory):
         yield server.hosts
 
 
-def run(scene, environment, *words):
+def run(scene, environment, *words, last=()):
     admin = ["--admin", f"http://127.0.0.1:{scene.admin_port}"]
-    return CliRunner().invoke(app, [*words, *admin], env={"TRIOQUORUM_ENSEMBLE": environment})
+    return CliRunner().invoke(app, [*words, *admin, *last], env={"TRIOQUORUM_ENSEMBLE": environment})
 
 
 @pytest.mark.slow
@@ -49,7 +49,7 @@ def test_past_uses_the_chroot_of_the_environment_only_in_its_own_ensemble(scene,
 
 @pytest.mark.parametrize("name", PRESENT)
 def test_present_never_escapes_the_chroot_of_the_environment(scene, name):
-    result = run(scene, f"{scene.hosts}/jail", name, "/inner")
+    result = run(scene, f"{scene.hosts}/jail", name, "/inner", last=["--", "true"] if name == "lock" else [])
     assert (result.exit_code, "ambiguous" in result.stderr) == (2, True), result.output
 
 
