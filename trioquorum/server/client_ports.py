@@ -98,7 +98,8 @@ class ClientPorts:
             except OSError as error:
                 raise OSError(error.errno, error.strerror or str(error), str(address)) from None
         for bound in self.addresses:
-            self._events.emit(ClientsListening(address=str(bound)))
+            if bound.scheme != "admin":  # The web page's in-process address is of no use to any client.
+                self._events.emit(ClientsListening(address=str(bound)))
         await trio.lowlevel.checkpoint()
 
     def set_addresses(self, addresses: Sequence[Address]) -> None:
