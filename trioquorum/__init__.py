@@ -23,7 +23,7 @@ _MODULES = {"Server": "server", "serve": "server", "cluster": "cluster"}
 def __getattr__(name: str) -> object:
     """Import the public names lazily: most programs need only one subpackage."""
     if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise import_module("trioquorum.runtime.misplaced_names").missing_name_error(__name__, name)
     import_module("trioquorum.runtime.green_threads").refuse_green_threads("the embedded server")
     value: object = getattr(import_module(f"trioquorum.embedding.{_MODULES[name]}"), name)
     globals()[name] = value

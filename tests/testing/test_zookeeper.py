@@ -161,8 +161,8 @@ def test_settings_are_applied(connect: Callable[..., KazooClient]) -> None:
     ("settings", "message"),
     [
         ({"tick_tim_ms": 5}, "unknown setting 'tick_tim_ms'; did you mean tick_time_ms"),
-        ({"snap_count": 5}, "unknown setting 'snap_count'; it is one of the limits, as in limits={'snap_count': ...}"),
-        ({"tick_time_ms": "fast"}, "tick_time_ms: Expected `int`, got `str`"),
+        ({"snap_count": 5}, "unknown setting 'snap_count'; it belongs in limits, as in limits={'snap_count': ...}"),
+        ({"tick_time_ms": "fast"}, "tick_time_ms must be a whole number"),
         ({"tick_time_ms": 0}, "tick_time_ms is 0; it must be at least 1"),
         ({"limits": {"snap_cont": 5}}, "snap_cont"),
     ],

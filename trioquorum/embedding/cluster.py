@@ -15,7 +15,7 @@ from functools import partial
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import anyio
 import anyio.to_thread
@@ -107,6 +107,11 @@ def cluster(
     """
     if isinstance(members, str):
         members = members.split(",")
+    members = list(members) if isinstance(members, Iterable) else [members]
+    if not all(isinstance(each, str) for each in (me, *members)):
+        raise TypeError("me is an address, and members is a list of addresses, each a string like '10.0.0.1:2888'")
+    if isinstance(secret, bytes):
+        raise ConfigError("the secret must be a string, not bytes")
     if on_state is not None:
         require_sync(on_state, "on_state")
     if not os.fspath(data_dir):
@@ -182,6 +187,12 @@ class Cluster:
         self._on_state = on_state
         self._blocking = blocking.Client()
         self._blocking._shared = SharedClient(partial(self._open, own_thread=True), on_state, wait=False)
+
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            advice = "; `with cluster(...) as client` or start() gives the client" if hasattr(Client, name) else ""
+            raise AttributeError(f"'Cluster' object has no attribute {name!r}{advice}", name=name, obj=self)
 
     @property
     def hosts(self) -> str:

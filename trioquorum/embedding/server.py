@@ -128,6 +128,8 @@ async def serve(
         OSError: a port cannot be bound; ``filename`` holds the address.
         InvariantViolation: a safety invariant was violated, so the server stopped itself.
     """
+    if not trio.lowlevel.in_trio_run():
+        raise RuntimeError("trioquorum.serve runs only on Trio; in any other program, use trioquorum.Server")
     config = _configuration(source, client, settings or {})
     if events is None:
         events = Events()
@@ -170,6 +172,10 @@ async def serve_with_handover(  # noqa: ASYNC128 - ``serve_peer`` reports the st
 
 
 def _configuration(source: Source, client: str, settings: Mapping[str, Any]) -> ServerConfig:
+    if str(client).removeprefix(":").isdigit():
+        raise ConfigError(
+            f"the client address {client!r} has no host; pass '127.0.0.1:{str(client).removeprefix(':')}'"
+        )
     if isinstance(source, ServerConfig):
         if client is LOCAL and not settings:
             return source

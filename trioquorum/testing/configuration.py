@@ -53,7 +53,8 @@ def build_configs(
     if isinstance(given, Settings):
         tables = Tables(ensemble=given, limits=Limits(**LIMITS))
     else:
-        sweeps = {"container_check_interval_ms": 100} if given and given.get("extended_types_enabled") else {}
+        has_ttls = isinstance(given, Mapping) and given.get("extended_types_enabled")
+        sweeps = {"container_check_interval_ms": 100} if has_ttls else {}
         tables = parse_tables(given or {}, TICKS | sweeps, LIMITS)
     specs = tuple(
         _spec(number, port, secure[number - 1] if secure else None, votes=number <= voters)

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 import trio
@@ -32,6 +32,7 @@ from trioquorum.events import Event
 from trioquorum.limits import Limits, Throttles
 from trioquorum.partitions import pairs_between
 from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
 from trioquorum.testing.network import (
     CLIENT_PORT,
     ELECTION_PORT,
@@ -61,6 +62,14 @@ class MemoryEnsemble:
     holds the most recent log events of all peers, and ``frames`` counts the messages that they have sent. ``safety``
     checks each event against the protocol's invariants. If a peer fails or violates an invariant, the ``open_ensemble``
     block raises its error. All times are seconds on Trio's clock.
+
+    The methods mean the same as those of ``ZooKeeper`` and the pytest fixtures, with these differences:
+
+    - ``start``, ``stop`` and ``crash`` are async, and ``leader`` and ``running`` are methods. ``peers`` maps each id to
+      its ``MemoryPeer``.
+    - ``start``, ``heal`` and ``leader`` do not wait for an election. ``wait_serving`` does.
+    - ``stop`` and ``crash`` raise ``ValueError`` for a peer that is not running.
+    - ``partition`` adds to the earlier cuts. Given several groups, it leaves the peers in none of them connected.
     """
 
     def __init__(
@@ -83,11 +92,26 @@ class MemoryEnsemble:
         self._readers: list[Callable[[int, Event], None]] = []
         self._changed = trio.lowlevel.ParkingLot()
 
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            advice = {
+                "hosts host port url address load tree": "there are no sockets; use `async with ensemble.client()`",
+                "pause resume expire wipe": "only ZooKeeper and the fixtures have it; use partition([id]) or crash(id)",
+            }
+            raise missing_attribute_error(self, name, advice)
+
     # Starting and stopping
 
     async def start(self, *ids: int) -> None:
-        """Start the given peers, by default all, and wait until each has loaded its data and opened its client port."""
-        lives = [self.peers[peer].begin(self._on_event, self._failed) for peer in ids or self.peers]
+        """Start the given peers, by default all that are not running, and wait until each has opened its client port.
+
+        Raises:
+            ValueError: one of the given peers is already running.
+        """
+        check_ids(ids, self.peers)
+        ids = ids or tuple(peer.id for peer in self.peers.values() if not peer.running)
+        lives = [self.peers[peer].begin(self._on_event, self._failed) for peer in ids]
         for life in lives:
             self._nursery.start_soon(life.run, name=life.peer.node)
         for life in lives:
@@ -96,6 +120,7 @@ class MemoryEnsemble:
 
     async def stop(self, *ids: int) -> None:
         """Stop the given peers cleanly, by default all running ones, and wait until their tasks have finished."""
+        check_ids(ids, self.peers)
         ids = ids or self.running()
         for peer in ids:
             self.peers[peer].end().scope.cancel(reason="the peer is stopped")
@@ -106,6 +131,7 @@ class MemoryEnsemble:
 
         Their disks keep flushed data and ``torn_bytes`` of each append in flight; their links break.
         """
+        check_ids(ids, self.peers)
         for peer in ids or self.running():
             self.peers[peer].cut_power(torn_bytes)
         self._changed.unpark_all()
@@ -162,13 +188,21 @@ class MemoryEnsemble:
         Raises:
             trio.TooSlowError: the wait timed out.
         """
+        check_ids(ids, self.peers)
         seen: list[int | None] = []
 
         def serve() -> bool:
             seen[:] = [self._common_leader(ids)]
             return seen[0] is not None
 
-        await self.wait_until(serve, within_s)
+        try:
+            await self.wait_until(serve, within_s)
+        except trio.TooSlowError as error:
+            error.add_note(
+                "A majority of the voters must be running and connected: call start() or heal(). During a partition, "
+                "wait only for the peers of the majority, as in wait_serving(1, 2)."
+            )
+            raise
         leader = seen[0]  # Its term may have ended already.
         assert leader is not None
         return leader
@@ -222,12 +256,19 @@ class MemoryEnsemble:
     # Network faults
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Cut all links between peers of different groups; a peer in no group keeps all its links."""
-        for a, b in pairs_between([self.peers[peer].node for peer in group] for group in groups):
+        """Cut all links between peers of different groups until ``heal``. A single group is cut off from all others.
+
+        So ``partition([leader])`` isolates the leader. With several groups, a peer in none of them keeps all its links.
+        Earlier cuts stay, and clients can still reach every peer.
+        """
+        sides = check_groups(groups, self.peers)
+        if len(sides) == 1:
+            sides.append([peer for peer in self.peers if peer not in sides[0]])
+        for a, b in pairs_between([self.peers[peer].node for peer in side] for side in sides):
             self.network.cut(a, b)
 
     def heal(self) -> None:
-        """Remove all network cuts."""
+        """Remove all network cuts. ``wait_serving`` then waits until the peers agree on a leader."""
         self.network.heal_all()
 
     # Clients
@@ -247,6 +288,7 @@ class MemoryEnsemble:
         """Connect a client at network node ``node`` to the given peers, by default all. See ``connect`` for the
         options.
         """
+        check_ids(ids, self.peers)
         transport = self.network.transport(node)
         return connect(
             *(dial_over(transport, _address(peer, CLIENT_PORT)) for peer in ids or self.peers),
@@ -306,6 +348,7 @@ async def open_ensemble(
         ConfigError: the settings conflict.
         InvariantViolation: a safety invariant was violated; this takes precedence over the errors that it caused.
     """
+    _check_call(network, settings, limits)
     specs = tuple(_spec(peer, peers, groups, observer_masters) for peer in range(1, peers + observers + 1))
     specs = (
         *(msgspec.structs.replace(it, weight=weight) for it, weight in zip(specs, weights, strict=False)),
@@ -339,6 +382,21 @@ async def open_ensemble(
         raise broken from failure
     if failure is not None:
         raise failure
+
+
+def _check_call(network: object, settings: object, limits: object) -> None:
+    """Refuse the calls of ``open_ensemble`` that would fail later with an obscure error."""
+    if not trio.lowlevel.in_trio_run():
+        raise RuntimeError("open_ensemble runs only on Trio; mark the test with @pytest.mark.trio, or use trio.run")
+    if isinstance(network, type) or not hasattr(network, "transport"):
+        raise TypeError(
+            f"the first argument must be a network, not {network!r}; call open_ensemble(MemoryNetwork(), peers=3), "
+            "with MemoryNetwork from trioquorum_transports.memory"
+        )
+    if isinstance(settings, Mapping):
+        raise TypeError("settings must not be a dict here; pass trioquorum.config.Settings(name=value)")
+    if isinstance(limits, Mapping):
+        raise TypeError("limits must not be a dict here; pass trioquorum.limits.Limits(name=value)")
 
 
 def server_line(peer: int, role: str = "participant", ports: Mapping[str, int] = MappingProxyType({})) -> str:

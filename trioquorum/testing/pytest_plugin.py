@@ -207,7 +207,9 @@ def zookeeper_client(_zookeeper_hosts: str) -> Iterator[KazooClient]:
 async def _async_client(_zookeeper_hosts: str) -> AsyncIterator[Client]:
     """A ``trioquorum.client.Client`` connected to the test's ZooKeeper, for pytest-asyncio, pytest-trio or anyio."""
     from trioquorum.client import connect_tcp
+    from trioquorum.testing.arguments import refuse_mock_clock
 
+    refuse_mock_clock()
     async with connect_tcp(_zookeeper_hosts) as client:
         yield client
 

@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, Self, TypeVar
 
 import trio
 
@@ -34,6 +34,7 @@ from trioquorum.portable import after_fork, open_files_max, raise_open_file_limi
 from trioquorum.process.clocks import monotonic_s
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
+from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
 from trioquorum.testing.configuration import ReservedPort, SettingsInput, build_configs, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
 from trioquorum.testing.shared_clock import SharedClock
@@ -84,6 +85,11 @@ class ZooKeeper:
     """
 
     def __init__(self, peers: int = 1, settings: SettingsInput = None, *, observers: int = 0, port: int = 0) -> None:
+        if isinstance(peers, str | Mapping):
+            raise TypeError(
+                f"ZooKeeper starts test servers, and peers is their number, not {peers!r}; call "
+                "ZooKeeper(peers=3, settings={...}), or connect to running servers with trioquorum.client"
+            )
         if peers < 1 or observers < 0:
             raise ValueError(f"{peers} peers and {observers} observers; at least one peer must vote")
         numbers = range(peers + observers)
@@ -110,6 +116,15 @@ class ZooKeeper:
     def _notify_waiters(self) -> None:
         with self._changed:
             self._changed.notify_all()
+
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            advice = {
+                "client connect": "connect any client to `hosts`, or use the fixture zookeeper_client",
+                "wait_serving wait_until": "reading `leader` waits for an election",
+            }
+            raise missing_attribute_error(self, name, advice)
 
     # Addresses
 
@@ -278,9 +293,10 @@ class ZooKeeper:
     def partition(self, *groups: Iterable[int]) -> None:
         """Cut all links between peers of different groups until ``heal``; unlisted peers form one more group.
 
-        So ``partition([zookeeper.leader])`` isolates the leader. Clients can still reach every peer.
+        So ``partition([zookeeper.leader])`` isolates the leader. The call replaces an earlier partition. Clients can
+        still reach every peer.
         """
-        parts = [frozenset(server.number for server in self._select(*group)) for group in groups if group]
+        parts = [frozenset(group) for group in check_groups(groups, self._servers) if group]
         if sum(map(len, parts)) > len(frozenset().union(*parts)):
             raise ValueError(f"a peer is in two groups: {groups}")
         rest = frozenset(self._servers).difference(*parts)
@@ -316,7 +332,8 @@ class ZooKeeper:
     def _leader(self) -> int | None:
         members = self._quorum()
         if not members:
-            raise ServerFailed(f"there can be no leader: {self._describe()}")
+            remedy = "a majority of the voters must be running and connected, so call start(), resume() or heal()"
+            raise ServerFailed(f"there can be no leader: {self._describe()}; {remedy}")
         terms = [
             (term.epoch, number)
             for number in members
@@ -349,9 +366,7 @@ class ZooKeeper:
         return ", ".join(f"{each.name} {each.state}" for each in self._servers.values())
 
     def _select(self, *peers: int) -> list[ServerThread]:
-        for peer in peers:
-            if peer not in self._servers:
-                raise ValueError(f"there is no peer {peer}; choose from {', '.join(map(str, self._servers))}")
+        check_ids(peers, self._servers)
         return [self._servers[peer] for peer in peers or self._servers]
 
     # Sessions and data

@@ -1,0 +1,119 @@
+"""The two kinds of test ensemble mean the same by a call, and ordinary mistakes in Python name the fix."""
+
+import asyncio
+from importlib import import_module
+from itertools import combinations
+
+import pytest
+import trio
+
+import trioquorum
+from trioquorum.errors import ConfigError
+from trioquorum.runtime.misplaced_names import HOMES
+from trioquorum.testing import ZooKeeper, open_ensemble
+from trioquorum.testing.pytest_plugin import _async_client
+from trioquorum_transports.memory import MemoryNetwork
+
+PAIRS = list(combinations(range(1, 5), 2))
+
+
+def cut_pairs(network):
+    return [(a, b) for a, b in PAIRS if not network.connected(f"peer{a}", f"peer{b}")]
+
+
+@pytest.mark.parametrize("groups", [[[1]], [[4]], [[2, 3]], [[1, 2, 3, 4]], [[]], [[1], [2, 3, 4]], [[1], [2], [3, 4]]])
+async def test_partition_cuts_the_same_links_in_both_kinds(groups):
+    zookeeper = ZooKeeper(3, observers=1)
+    zookeeper.partition(*groups)
+    expected = [(a, b) for a, b in PAIRS if zookeeper._network.cuts.is_cut((f"peer{a}", f"peer{b}"))]
+    zookeeper.close()
+    async with open_ensemble(MemoryNetwork(), peers=3, observers=1, start=False) as ensemble:
+        ensemble.partition(*map(iter, groups))
+        assert cut_pairs(ensemble.network) == expected
+
+
+async def test_several_groups_leave_other_peers_connected_and_cuts_add_up():
+    async with open_ensemble(MemoryNetwork(), peers=4, start=False) as ensemble:
+        ensemble.partition([1], [])
+        ensemble.partition([1], [2])
+        ensemble.partition([3], [4])
+        assert cut_pairs(ensemble.network) == [(1, 2), (3, 4)]
+
+
+async def test_isolated_leader_is_replaced_and_start_restarts_only_stopped_peers(autojump_clock):
+    async with open_ensemble(MemoryNetwork()) as ensemble:
+        old = await ensemble.wait_serving()
+        ensemble.partition([old])
+        await trio.sleep(40)
+        assert ensemble.leader() not in (old, None)
+        with pytest.raises(trio.TooSlowError) as caught:
+            await ensemble.wait_serving()
+        assert "heal()" in caught.value.__notes__[0]
+        ensemble.heal()
+        await ensemble.crash(2)
+        await ensemble.start()
+        await ensemble.wait_serving(1, 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda it: it.partition(1), r"partition\(\[1\]\)"),
+        (lambda it: it.partition([[1], [2]]), "each group as an argument"),
+        (lambda it: it.partition([7]), "choose from 1, 2, 3"),
+        (lambda it: it.crash(0), "choose from 1, 2, 3"),
+        (lambda it: it.stop([1, 2]), "each id as an argument"),
+        (lambda it: it.start(4), "choose from 1, 2, 3"),
+        (lambda it: it.kill(1), r"crash\(id\)"),
+    ],
+)
+async def test_both_kinds_refuse_a_wrong_call_alike(call, advice):
+    zookeeper = ZooKeeper(3)
+    with pytest.raises((TypeError, ValueError, AttributeError), match=advice):
+        call(zookeeper)
+    zookeeper.close()
+    async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
+        with pytest.raises((TypeError, ValueError, AttributeError), match=advice):
+            await call(ensemble)
+
+
+async def enter(*arguments, **options):
+    async with open_ensemble(*arguments, **options):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("call", "advice"),
+    [
+        (lambda: trio.run(enter, 3), r"MemoryNetwork\(\), peers=3"),
+        (lambda: trio.run(enter, MemoryNetwork), r"MemoryNetwork\(\), peers=3"),
+        (lambda: trio.run(lambda: enter(MemoryNetwork(), settings={})), r"Settings\(name=value\)"),
+        (lambda: asyncio.run(enter(MemoryNetwork())), "pytest.mark.trio"),
+        (lambda: asyncio.run(trioquorum.serve("data", "127.0.0.1:0")), "use trioquorum.Server"),
+        (lambda: trio.run(trioquorum.serve, "data", 2181), "pass '127.0.0.1:2181'"),
+        (lambda: trioquorum.cluster(1, [1, 2, 3], "data"), "a string like"),
+        (lambda: trioquorum.cluster("127.0.0.1:1", 3, "data"), "a list of addresses"),
+        (lambda: trioquorum.cluster("127.0.0.1:1", ["127.0.0.1:1"], "data").create("/a"), "gives the client"),
+        (lambda: ZooKeeper("127.0.0.1:2181"), "trioquorum.client"),
+        (lambda: ZooKeeper(settings="peers.toml"), "must be a dict"),
+        (lambda: ZooKeeper(settings={"limits": 5}), "limits must be a dict"),
+    ],
+)
+def test_wrong_argument_names_the_fix(call, advice):
+    with pytest.raises((TypeError, RuntimeError, AttributeError, ConfigError), match=advice):
+        call()
+
+
+async def test_real_time_fixture_refuses_the_autojump_clock(autojump_clock):
+    with pytest.raises(RuntimeError, match="open_ensemble"):
+        await anext(_async_client("127.0.0.1:1"))
+
+
+@pytest.mark.parametrize("module", ["trioquorum", "trioquorum.testing"])
+def test_import_from_the_wrong_module_names_the_right_one(module):
+    for name, home in HOMES.items():
+        assert hasattr(import_module(home), name)
+        if home != module:
+            assert not hasattr(import_module(module), name)
+            with pytest.raises(ImportError, match=f"from {home} import {name}"):
+                exec(f"from {module} import {name}")  # noqa: S102
