@@ -17,7 +17,7 @@ import subprocess
 import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -30,8 +30,16 @@ from trioquorum.cli.groups import OWN_PROCESS
 from trioquorum.cli.shared import BASE_PORT, LogLevel, fail
 from trioquorum.config import PeerSpec
 from trioquorum.errors import ConfigError
-from trioquorum.portable import CAN_EXEC, exec_command, resolve_command, shell_quote, start_companion
-from trioquorum.process.lifecycle import STOP_TIMEOUT_S, Exit, notice, print_error, run_until_signalled
+from trioquorum.portable import (
+    CAN_EXEC,
+    exec_command,
+    is_hangup,
+    resolve_command,
+    shell_quote,
+    shutdown_signals,
+    start_companion,
+)
+from trioquorum.process.lifecycle import Exit, notice, print_error
 
 if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import ZooKeeper
@@ -63,8 +71,7 @@ def ensemble(
             _require_agreement(data_dir / PEERS_FILE, edited, peers, base_port)
             notice(f"using the edited {data_dir / PEERS_FILE}")
             specs = edited
-        with tempfile.TemporaryDirectory(prefix="trioquorum-") as scratch:
-            code = trio.run(_watch_ensemble, specs, data_dir or Path(scratch), str(log_level), page_port(base_port))
+        code = trio.run(_watch_ensemble, specs, data_dir, str(log_level), page_port(base_port))
         if code == Exit.PORT:
             notice("use --base-port to choose other ports, or --base-port 0 for free ones")
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001  (top level: report the error and exit)
@@ -87,19 +94,32 @@ def _require_agreement(file: Path, specs: Sequence[PeerSpec], peers: int, base_p
             raise ConfigError(f"{option} {value} contradicts the edited {file}; change the file, or remove it")
 
 
-async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path, log_level: str, page_port: int) -> int:
-    """Run the ensemble until it exits or a signal arrives, and return the exit code."""
+async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path | None, log_level: str, page_port: int) -> int:
+    """Run the ensemble until it exits or a signal arrives, and return the exit code.
+
+    The first signal stops the peers cleanly, and a second one kills them. Signals are handled for as long as the
+    temporary directory exists, so that none of them leaves it behind.
+    """
     from trioquorum.tools.local import ensemble as local
 
-    code = 0
-    on_serving = partial(_print_how_to_connect, specs, data_dir)
+    code, running, kill_now = 0, trio.CancelScope(), trio.Event()
 
-    async def run() -> None:
-        nonlocal code
-        code = await local.run(specs, data_dir, log_level, notice, on_serving, page_port)
+    async def handle_signals() -> None:
+        await anext(signals)
+        running.cancel(reason="signal")
+        async for number in signals:
+            if not is_hangup(number):  # A closing terminal and its shell each send a SIGHUP.
+                kill_now.set()
 
-    notice(f"starting {len(specs)} peer{'s' if len(specs) > 1 else ''}; data and logs are in {data_dir}")
-    await run_until_signalled(run, STOP_TIMEOUT_S + local.STOP_TIMEOUT_S * len(specs))
+    with trio.open_signal_receiver(*shutdown_signals()) as signals, ExitStack() as stack:
+        directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trioquorum-")))
+        on_serving = partial(_print_how_to_connect, specs, directory)
+        notice(f"starting {len(specs)} peer{'s' if len(specs) > 1 else ''}; data and logs are in {directory}")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(handle_signals, name="signals")
+            with running:
+                code = await local.run(specs, directory, log_level, notice, on_serving, page_port, kill_now)
+            nursery.cancel_scope.cancel(reason="the ensemble has ended")
     return code
 
 

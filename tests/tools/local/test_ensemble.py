@@ -1,16 +1,21 @@
 """Placement of the ensembles that the command line sets up by itself."""
 
+import os
 import secrets
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 import trio
 import trustme
 
+from tests.kit.children import child_commands
+from tests.kit.launcher import wait_until
 from trioquorum.config import read_peers
 from trioquorum.tools.local import ensemble
 
@@ -82,3 +87,49 @@ async def test_peers_that_require_a_client_certificate_keep_running(tmp_path, mo
         while "established" not in await trio.Path(tmp_path / "peer1.log").read_text():  # noqa: ASYNC110
             await trio.sleep(0.1)
     assert nursery.child_tasks
+
+
+# However and whenever it is stopped, the command leaves neither a peer nor its temporary directory behind.
+
+STOPS = {
+    "Ctrl-C twice": ("Ctrl-C stops it", [signal.SIGINT, signal.SIGINT]),
+    "early Ctrl-C twice": ("starting", [signal.SIGINT, signal.SIGINT]),
+    "early Ctrl-C": ("starting", [signal.SIGINT]),
+    "hangup twice": ("Ctrl-C stops it", [signal.SIGHUP, signal.SIGHUP]),
+    "early hangup": ("starting", [signal.SIGHUP]),
+    "early SIGTERM": ("starting", [signal.SIGTERM]),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", STOPS)
+def test_signals_leave_nothing_behind(stop, tmp_path):
+    moment, (first, *others) = STOPS[stop]
+    command = [sys.executable, "-m", "trioquorum", "ensemble", "--peers", "1", "--base-port", "0"]
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "start_new_session": True}
+    with subprocess.Popen(command, env=os.environ | {"TMPDIR": str(tmp_path)}, **options) as process:
+        next(line for line in process.stdout if moment in line)
+        peers = list(child_commands(process.pid))
+        process.send_signal(first)
+        for number in others:
+            time.sleep(0.005)  # noqa: TID251 - two signals that arrive together count as one
+            process.send_signal(number)
+        said, _ = process.communicate(timeout=60)
+    assert "Traceback" not in said
+    assert list(tmp_path.iterdir()) == []
+    assert [pid for pid in peers if Path(f"/proc/{pid}").exists()] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
+def test_interrupted_demo_removes_its_half_installed_environment(number, tmp_path):
+    (tmp_path / "ops/ci").mkdir(parents=True)
+    shutil.copy(Path(__file__).parents[3] / "ops/demo", tmp_path / "ops")
+    (tmp_path / "ops/ci/find_python").write_text(f"#!/bin/sh\necho {sys.executable}\n")
+    (tmp_path / "ops/ci/find_python").chmod(0o755)
+    with subprocess.Popen([tmp_path / "ops/demo"], stderr=subprocess.PIPE, text=True, start_new_session=True) as demo:
+        wait_until("the environment exists", (tmp_path / "build/demo/pyvenv.cfg").exists)
+        os.killpg(demo.pid, number)
+        _, said = demo.communicate(timeout=60)
+    assert "Traceback" not in said
+    assert not (tmp_path / "build/demo").exists()
