@@ -32,7 +32,9 @@ OPEN_FILES = 20_000
 each end.
 """
 
-app = typer.Typer(help=__doc__, add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False)
+app = typer.Typer(
+    help=__doc__, add_completion=False, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None
+)
 console = Console(stderr=True)
 
 Names = Annotated[

@@ -217,7 +217,8 @@ def test_invalid_config_prints_one_line_error(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     file.write_text(PEERS + "colour = 3\n")
     result = CliRunner().invoke(cli.app, ["serve", "--id", "7", "--peers", str(file)])
-    message = f"trioquorum: {file}: unknown key peer[0].colour; remove it or correct its spelling\n"
+    keys = "id, quorum, election, client, secure_client, observer_master, admin, role, weight, group"
+    message = f"trioquorum: {file}: peer 7: unknown key colour; remove it, or use one of {keys}\n"
     assert (result.exit_code, result.stdout, result.stderr) == (2, "", message)
 
 

@@ -281,9 +281,7 @@ def test_role_is_case_insensitive(tmp_path: Path) -> None:
     assert me is not None
     assert me.role == "observer"
     file.write_text(PEER + 'role = "boss"\n')
-    with pytest.raises(
-        ConfigError, match=r"peers.toml: peer\[0\].role: 'boss' of peer 1; expected participant or observer"
-    ):
+    with pytest.raises(ConfigError, match=r"peers.toml: peer 1: role is 'boss'; write participant, .* or observer"):
         load_peers_toml(file, 1, tmp_path)
 
 

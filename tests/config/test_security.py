@@ -93,7 +93,7 @@ def test_peers_toml_auth_settings(tmp_path: Path) -> None:
             "clients must authenticate with the scheme 'digest'",
         ),
         ('digest_algorithm = "CRC"', "auth.digest_algorithm is 'CRC'; use one of MD5, SHA1"),
-        ("skip_acls = true", "unknown key auth.skip_acls; remove it or correct its spelling"),
+        ("skip_acls = true", "unknown key auth.skip_acls; did you mean skip_acl?"),
     ],
 )
 def test_invalid_peers_toml_auth_is_rejected(tmp_path: Path, text: str, message: str) -> None:
@@ -234,10 +234,10 @@ def test_peers_toml_secure_client_port(tmp_path: Path) -> None:
         ('secure_client = "tls://a:4"', "a client port for TLS needs a key; specify its file in tls.key_file"),
         (
             f'secure_client = "tcp://a:4"\n{TLS}',
-            "peer[0].secure_client: 'tcp://a:4'; only secure_client takes an address like tls://",
+            "peer 1: secure_client: 'tcp://a:4'; only secure_client takes an address like tls://",
         ),
         (f"{TLS}client_auth = 'maybe'", "tls.client_auth: 'maybe'; write need, none or want"),
-        (f"{TLS}protocols = ['TLSv1.1']", "tls.protocols[0]: 'TLSv1.1'; write TLSv1.2 or TLSv1.3"),
+        (f"{TLS}protocols = ['TLSv1.1']", "tls.protocols: 'TLSv1.1'; write TLSv1.2 or TLSv1.3"),
         (f"{TLS}protocols = []", "tls.protocols must not be empty, tls.detection_timeout_ms must be at least 1"),
         (
             f"{TLS}detection_timeout_ms = 0",
@@ -260,7 +260,7 @@ def test_tls_scheme_on_plain_client_address_is_rejected(tmp_path: Path) -> None:
     message = refusal(lambda: load_peers_toml(tmp_path / "peers.toml", 1, tmp_path), tmp_path)
     assert (
         message
-        == "peers.toml: peer[0].client: 'tls://a:3'; only secure_client takes an address like tls://127.0.0.1:2281"
+        == "peers.toml: peer 1: client: 'tls://a:3'; only secure_client takes an address like tls://127.0.0.1:2281"
     )
 
 

@@ -16,6 +16,9 @@ from trioquorum.portable import TYPER_EXPANDS_WILDCARDS
 
 Function = Callable[..., Any]
 
+_UsageError: Final[type[Exception]] = typer.BadParameter.__mro__[1]
+"""Click's ``UsageError``, which Typer does not export."""
+
 
 def _with_options(work: Function) -> Function:
     from trioquorum.cli.signatures import with_connection
@@ -115,11 +118,28 @@ class Root(Commands):
             args = [*(ALIASES.get(word, word) for word in args[1:]), "--help"]
         elif args == ["version"]:
             args = ["--version"]
-        elif args[:1] == ["shell"]:
-            ctx.fail("No such command 'shell'; `trioquorum prompt` starts an interactive prompt.")
         elif args:
             args = [ALIASES.get(args[0], args[0]), *args[1:]]
+            if args[0] not in self.commands and not ctx.resilient_parsing:
+                from trioquorum.cli.usage_advice import explain_first_word
+
+                if problem := explain_first_word(args, self.commands):
+                    ctx.fail(problem)
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> object:
+        """Run the selected command. If its command line does not parse, add the next step to the parser's error."""
+        try:
+            return super().invoke(ctx)
+        except _UsageError as error:
+            from trioquorum.cli.usage_advice import advise_on_usage
+
+            failed: Any = error
+            if failed.ctx is not None and failed.ctx.parent is ctx:
+                message = failed.format_message()
+                if advice := advise_on_usage(failed.ctx.info_name, failed.ctx.command, message):
+                    failed.ctx.fail(f"{message}\n{advice}")
+            raise
 
     def sections(self, ctx: Any) -> Mapping[str, Sequence[str]]:
         """Return the names of the commands by the title of their help section."""
@@ -171,7 +191,9 @@ def _load_command(name: str) -> Any:
 app = typer.Typer(
     name="trioquorum",
     cls=Root,
-    help="A ZooKeeper-compatible coordination server. Run without a command to get an interactive prompt.",
+    help="A ZooKeeper-compatible coordination server. Run without a command to get an interactive prompt.\n\n"
+    "To begin, start one server with `trioquorum serve`, or three servers and their web page with `trioquorum "
+    "ensemble`. Then run `trioquorum ls /` or `trioquorum status` in another terminal.",
     context_settings=HELP_OPTIONS,
     no_args_is_help=True,
     pretty_exceptions_enable=False,

@@ -14,7 +14,7 @@ import msgspec
 import trio
 import typer
 
-from trioquorum.cli.shared import ClientCertificate, ServerCaOption, parse_hosts, tls_from_options
+from trioquorum.cli.shared import ClientCertificate, ServerCaOption, parse_hosts, refuse_bare_port, tls_from_options
 from trioquorum.client import Client, connect_tcp, dns_srv
 from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.servers import split_hosts
@@ -103,13 +103,18 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         """Return the connect string and the file that name the ensemble. Either or both may be None.
 
         Raises:
-            ConfigError: two options name the servers, other than ``--hosts`` for client ports and a file for the rest.
+            ConfigError: two options name the servers, other than ``--hosts`` for client ports and a file for the rest;
+                or the connect string is only a port, or an HTTP URL.
         """
         self_or_environment = self if self.admin else self.with_environment()
         given = {"--ensemble": self_or_environment.ensemble, "--hosts": self.hosts}
         strings = {option: text for option, text in given.items() if text and not _is_file(text)}
         files = {option: Path(text) for option, text in given.items() if text and option not in strings}
         files |= {option: path for option, path in (("--peers", self.peers), ("--config", self.config)) if path}
+        for text in strings.values():
+            if text.startswith(("http://", "https://")):
+                raise ConfigError(f"{text} is an admin port's URL; pass it with --admin, or name a client's HOST:PORT")
+            refuse_bare_port(text)
         both = [*strings, *files]
         for found in (strings, files, both if "--ensemble" in both else ()):
             if len(found) > 1:
@@ -138,6 +143,13 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         """The name of the ensemble for messages."""
         hosts, path = self.names()
         return hosts or str(path or ",".join(self.admin or ()) or DEFAULT_HOSTS)
+
+    @property
+    def no_server_advice(self) -> str:
+        """The next step for a user whose servers do not answer at all."""
+        if self.names() == (None, None) and not self.admin:
+            return "start a server with `trioquorum serve`, or name running servers with --ensemble HOST:PORT"
+        return "start the servers with `trioquorum serve`, or check that --ensemble names their client ports"
 
     @property
     def uses_tls(self) -> bool:

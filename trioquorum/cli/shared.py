@@ -1,5 +1,6 @@
 """Helpers shared by the commands: common options, addresses and TLS, error reporting, progress bars and JSON output."""
 
+import re
 import ssl
 import sys
 import traceback
@@ -57,12 +58,19 @@ def counted(number: int, thing: str, *, grouped: bool = False) -> str:
     return f"{number:{',' if grouped else 'd'}} {thing}{'' if number == 1 else 's'}"
 
 
+def refuse_bare_port(text: str) -> None:
+    """Raise ``ConfigError`` if an address is only a port, which the system would read as a numeric IP address."""
+    if port := re.fullmatch(r":?([1-9][0-9]{0,4})", text):
+        raise ConfigError(f"{text} is a port without a host; write 127.0.0.1:{port[1]}")
+
+
 def client_address(text: str) -> Address:
     """Parse ``host``, ``host:port``, ``[ipv6]:port`` or a URL as a client address.
 
     Raises:
         ConfigError: the address is invalid.
     """
+    refuse_bare_port(text)
     if "://" in text:
         return Address.parse(text)
     has_port = ":" in text.rpartition("]")[2]

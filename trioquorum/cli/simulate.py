@@ -55,7 +55,11 @@ def simulate(
         int | None, typer.Option(help="Voters [default: drawn from the seed; --live: 3].", min=1, max=9)
     ] = None,
     faults: Annotated[
-        str, typer.Option(help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds.")
+        str,
+        typer.Option(
+            help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds. The checks at the "
+            "end of a run slow the leader and cut links in any case."
+        ),
     ] = "all",
     minutes: Minutes = None,
     workloads: Annotated[str | None, typer.Option(help="Comma-separated workloads [default: from the seed].")] = None,

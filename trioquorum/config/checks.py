@@ -71,6 +71,8 @@ def check(config: ServerConfig, source: str) -> None:
             "id, or remove extended_types_enabled (zookeeper.extendedTypesEnabled)"
         )
     unknown = config.four_letter_words - FOUR_LETTER_WORDS
+    if "*" in unknown:
+        raise ConfigError(f'{source}: four_letter_words has no wildcard; list each word, as in ["ruok", "mntr"]')
     if unknown:
         raise ConfigError(f"{source}: {', '.join(sorted(unknown))} is not a four-letter word of ZooKeeper; remove it")
     secure = any(each.scheme == "tls" for each in config.client_addresses)

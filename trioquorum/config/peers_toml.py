@@ -5,8 +5,8 @@ server, which the host program passes as a mapping.
 """
 
 import re
+import tomllib
 from collections.abc import Mapping
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final, get_args
 from urllib.parse import urlsplit
@@ -61,43 +61,24 @@ def parse_tables(
     Raises:
         ConfigError: a setting is unknown or has an invalid value.
     """
+    if not isinstance(given, Mapping):
+        raise ConfigError(f"settings must be a dict, such as {{'tick_time_ms': 500}}, not {type(given).__name__}")
     for name in given:
         if name not in TABLES and name not in Settings.__struct_fields__:
-            near = get_close_matches(str(name), (*Settings.__struct_fields__, *TABLES), 1)
-            hint = f"did you mean {near[0]}?" if near else "the settings are those of [ensemble] in peers.toml"
-            if name in Limits.__struct_fields__:
-                hint = f"it is one of the limits, as in limits={{{name!r}: ...}}"
-            raise ConfigError(f"unknown setting {name!r}; {hint}")
+            from trioquorum.config.mistakes import explain_unknown_setting
+
+            raise ConfigError(explain_unknown_setting(str(name), _PeersFile))
     tables = {name: given[name] for name in TABLES if name in given}
-    tables["limits"] = {**(limits or {}), **tables.get("limits", {})}
+    if isinstance(own_limits := tables.get("limits", {}), Mapping):
+        tables["limits"] = {**(limits or {}), **own_limits}
     tables["ensemble"] = {**(settings or {}), **{name: value for name, value in given.items() if name not in TABLES}}
     try:
         return msgspec.convert(tables, Tables)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"settings: {explain_invalid(str(error)).removeprefix('ensemble.')}") from None
+        from trioquorum.config.mistakes import explain_invalid
 
-
-def explain_invalid(error: str) -> str:
-    """Reword a msgspec validation error in terms of the TOML file, e.g. ``unknown key peer[0].idd; remove it…``."""
-    found = re.fullmatch(r"(.*?)(?: - at `\$\.?(.*)`)?", error, re.DOTALL)
-    what, where = (found[1], found[2] or "") if found else (error, "")
-    if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", what):
-        return f"unknown key {f'{where}.' if where else ''}{unknown[1]}; remove it or correct its spelling"
-    if missing := re.fullmatch(r"Object missing required field `(.*)`", what):
-        return f"{f'{where}.' if where else ''}{missing[1]} is missing; add it"
-    if odd := re.fullmatch(r"Invalid enum value (.*)", what):
-        choices = _choices(where.rpartition(".")[2].partition("[")[0])
-        return f"{where}: {odd[1]}; write {', '.join(choices[:-1])} or {choices[-1]}"
-    return f"{where}: {what}" if where else what
-
-
-def _choices(name: str) -> list[str]:
-    """Return the allowed values of the enumerated setting ``name``."""
-    fields = [field for kind in (Settings, TlsSettings) for field in msgspec.structs.fields(kind)]
-    found: tuple[Any, ...] = tuple(field.type for field in fields if field.name == name)
-    while not all(isinstance(each, str) for each in found):  # unwrap a Literal, or a set of Literals
-        found = tuple(inner for each in found for inner in get_args(each))
-    return sorted(each or '""' for each in found)
+        problem = explain_invalid(str(error), tables, _PeersFile, in_file=False)
+        raise ConfigError(f"settings: {problem.removeprefix('ensemble.')}") from None
 
 
 class _Peer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -131,7 +112,7 @@ def load_peers_toml(path: Path | str, my_id: int, data_dir: Path | str | None = 
     """
     path = Path(path)
     file = _decode(path)
-    peers = tuple(_peer_spec(path, index, table) for index, table in enumerate(file.peer))
+    peers = tuple(_peer_spec(path, table) for table in file.peer)
     data_dir = _data_dir(data_dir, my_id)
     me = next((spec for spec in peers if spec.id == my_id), None)
     if me is None:
@@ -158,7 +139,7 @@ def read_peers(path: Path | str) -> tuple[PeerSpec, ...]:
         ConfigError: the file is unreadable or invalid.
     """
     path = Path(path)
-    peers = tuple(_peer_spec(path, index, table) for index, table in enumerate(_decode(path).peer))
+    peers = tuple(_peer_spec(path, table) for table in _decode(path).peer)
     check_peers(peers, str(path))
     return peers
 
@@ -201,10 +182,15 @@ def _decode(path: Path) -> _PeersFile:
     try:
         return msgspec.toml.decode(text, type=_PeersFile)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{path}: {explain_invalid(str(error))}") from None
+        from trioquorum.config.mistakes import explain_invalid
+
+        raise ConfigError(f"{path}: {explain_invalid(str(error), tomllib.loads(text), _PeersFile)}") from None
     except msgspec.DecodeError as error:
-        other = "" if has_tables(text) else "; a zoo.cfg is named with --config"
-        raise ConfigError(f"{path}: invalid TOML: {error}{other}") from None
+        from trioquorum.config.mistakes import advise_on_syntax
+
+        is_zoo_cfg = not has_tables(text) and re.search(r"(?m)^\s*[\w.]+\s*=", text)
+        advice = "a zoo.cfg is named with --config" if is_zoo_cfg else advise_on_syntax(str(error), text, _PeersFile)
+        raise ConfigError(f"{path}: invalid TOML: {error}; {advice}") from None
 
 
 def has_tables(text: str) -> bool:
@@ -212,26 +198,30 @@ def has_tables(text: str) -> bool:
     return re.search(r"^\s*\[", text, re.MULTILINE) is not None
 
 
-def _peer_spec(path: Path, index: int, table: _Peer) -> PeerSpec:
+def _peer_spec(path: Path, table: _Peer) -> PeerSpec:
+    where = f"{path}: peer {table.id}"
+
     def address(key: str, text: str) -> Address:
         try:
             found = Address.parse(text)
         except ConfigError as error:
-            raise ConfigError(f"{path}: peer[{index}].{key}: {error}") from None
+            from trioquorum.config.mistakes import suggest_address
+
+            problem = str(error).partition("; expected")[0]
+            raise ConfigError(f"{where}: {key}: {problem}; write {suggest_address(key, text, table.id)}") from None
         if (found.scheme == "tls") != (key == "secure_client"):
             raise ConfigError(
-                f"{path}: peer[{index}].{key}: {text!r}; only secure_client takes an address like tls://127.0.0.1:2281"
+                f"{where}: {key}: {text!r}; only secure_client takes an address like tls://127.0.0.1:2281"
             )
         return found
 
     if table.admin is not None and not _is_http(table.admin):
-        raise ConfigError(
-            f"{path}: peer[{index}].admin: {table.admin!r} is not a valid admin URL; use e.g. http://127.0.0.1:8081"
-        )
+        raise ConfigError(f"{where}: admin: {table.admin!r} is not a valid admin URL; use e.g. http://127.0.0.1:8081")
     role = table.role.lower()
     if role not in get_args(Role):
-        choices = " or ".join(get_args(Role))
-        raise ConfigError(f"{path}: peer[{index}].role: {table.role!r} of peer {table.id}; expected {choices}")
+        raise ConfigError(
+            f"{where}: role is {table.role!r}; write participant, which votes and may be elected leader, or observer"
+        )
     return PeerSpec(
         id=table.id,
         quorum=address("quorum", table.quorum),

@@ -107,9 +107,15 @@ def config_warnings(config: ServerConfig, file: Path | None = None, secrets: Ite
             "no client can connect: nothing names a client port; add ;2181 to each server line, or clientPort=2181 (in "
             "peers.toml, client to each peer)"
         )
+    if config.client_addresses and all(each.scheme in ("ws", "wss") for each in config.client_addresses):
+        yield (
+            f"the client address is {config.client_addresses[0]}, but ZooKeeper clients and the trioquorum command do "
+            "not speak WebSocket; use tcp:// for client, and WebSocket only for quorum and election"
+        )
     if 0 < (memory := config.limits.memory_bytes_max or 0) < MEMORY_BYTES_MIN:
         yield f"limits.memory_bytes_max is only {memory} bytes, so the server will refuse all new data; raise it"
     yield from _warn_shared_admin_ports(config)
+    yield from _warn_ports_used_twice(config)
     yield from _warn_standalone_data(config)
     yield from _warn_access_control(config)
     yield from _warn_unauthenticated_peers(config)
@@ -140,6 +146,17 @@ def _warn_shared_admin_ports(config: ServerConfig) -> Iterator[str]:
             machine = spec.quorum.host if is_loopback(host) or host in WILDCARD_HOSTS else host
             if (first := owners.setdefault((spec.admin, machine), spec.id)) != spec.id:
                 yield f"{spec.admin} is the admin address of peers {first} and {spec.id}; give each peer its own"
+
+
+def _warn_ports_used_twice(config: ServerConfig) -> Iterator[str]:
+    """Warn about a port that one peer uses under two schemes. ``check_peers`` compares only whole addresses."""
+    for spec in config.peers:
+        urls = map(str, filter(None, (*peer_addresses(spec), spec.client, spec.secure_client, spec.admin)))
+        used: dict[str, str] = {}
+        for url in urls:
+            found = re.fullmatch(r"(?:tcp|tls|wss?|https?)://(.*:[1-9]\d*)/?", url)
+            if found and (first := used.setdefault(found[1], url)) != url:
+                yield f"peer {spec.id} cannot listen on both {first} and {url}; use distinct ports"
 
 
 def _warn_standalone_data(config: ServerConfig) -> Iterator[str]:

@@ -16,7 +16,7 @@ from trioquorum.portable import open_file
 from trioquorum.process.clocks import utc_timestamp
 from trioquorum.process.output import QueuedStream
 from trioquorum.process.printable import json_line
-from trioquorum.process.program_log import LEVELS as LEVELS, LOGGER
+from trioquorum.process.program_log import LEVELS as LEVELS, LOGGER, level_of
 
 _NEEDS_QUOTES: Final = frozenset(" =\"'")
 _STYLES: Final = {
@@ -73,7 +73,7 @@ def log_events(server: int, level: str = "info") -> EventSink:
         stream = sys.stderr
         try:
             with stream.auditing() if type(event) is Audited and isinstance(stream, QueuedStream) else nullcontext():
-                _write(event.level, str(event.__struct_config__.tag), {"server": server, **fields})
+                _write(level_of(event), str(event.__struct_config__.tag), {"server": server, **fields})
         except OSError:
             return
 

@@ -4,7 +4,7 @@ import logging
 from functools import cache, partial
 from typing import Final
 
-from trioquorum.events import Audited, Event, Events
+from trioquorum.events import Audited, Event, Events, LinksSlow, VotersUnreached
 from trioquorum.process.output import AUDIT, LOG, OutputQueue
 
 LOGGER: Final = logging.getLogger("trioquorum")
@@ -14,6 +14,13 @@ LEVELS: Final = {"trace": 5, "debug": 10, "info": 20, "warning": 30, "error": 40
 RECORD_BYTES: Final = 500
 """The approximate memory of a log record, besides its message."""
 
+_PEER_WARNINGS: Final = (LinksSlow, VotersUnreached)
+
+
+def level_of(event: Event) -> str:
+    """Return the log level of ``event``. A warning that lists no peers reports their recovery, and is information."""
+    return "info" if isinstance(event, _PEER_WARNINGS) and not event.peers else event.level
+
 
 def log_events(events: Events, name: str, *, queued: bool = True) -> None:
     """Log the events of the server ``name`` to the logger ``trioquorum``. Only audit records ignore its level.
@@ -22,7 +29,7 @@ def log_events(events: Events, name: str, *, queued: bool = True) -> None:
     """
 
     def read(event: Event) -> None:
-        level, output = LEVELS[event.level], AUDIT if type(event) is Audited else LOG
+        level, output = LEVELS[level_of(event)], AUDIT if type(event) is Audited else LOG
         if output == LOG and not LOGGER.isEnabledFor(level):
             return
         fields = " ".join(f"{field}={_format_field(field, getattr(event, field))}" for field in event.__struct_fields__)

@@ -4,9 +4,6 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-import trustme
-from cryptography.hazmat.primitives import serialization
-
 from bench.harness import machine
 from bench.scenarios.production.client import Load
 from bench.servers.base import HOST, followers_first
@@ -49,6 +46,10 @@ class JavaEnsemble(JavaZooKeeper):
 
     def _write_certificates(self) -> ssl.SSLContext:
         """Write a CA and an RSA-2048 server certificate, and return a client context with a certificate of that CA."""
+        # Only the development environment has these, and the other benchmarks work without it.
+        import trustme
+        from cryptography.hazmat.primitives import serialization
+
         ca = trustme.CA(key_type=trustme.KeyType.RSA)
         ca.cert_pem.write_to_path(self.folder / "ca.pem")
         server = ca.issue_cert(HOST, "localhost", key_type=trustme.KeyType.RSA)
