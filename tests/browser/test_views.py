@@ -12,8 +12,16 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.tools.monitor.election_events import STORY, at, begins, changes, elected, hears, looks, serves
-from trioquorum.events import Event, PeerStopped, StateChanged
-from trioquorum.tools.monitor.explaining import PeerEvent, explain, group_elections
+from trioquorum.events import (
+    Event,
+    LearnerSynced,
+    LearnerSyncing,
+    PeerStopped,
+    PhaseChanged,
+    StateChanged,
+    SyncReceived,
+)
+from trioquorum.tools.monitor.explaining import PeerEvent, describe_election_event, explain, group_elections
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -55,6 +63,19 @@ def test_election_explanation_matches_cli(modules: Page) -> None:
     assert [f"peer {step['peer']}: {step['text']}" for step in ours["steps"]] == [
         line.partition(" ms  ")[2] for line in lines
     ]
+
+
+def test_page_and_command_explain_each_step_of_a_synchronization_alike(modules):
+    events = [PhaseChanged(phase=phase, epoch=2) for phase in ("discovery", "synchronization", "broadcast")]
+    for mode, proposals in (("DIFF", 0), ("DIFF", 1), ("TRUNC", 2), ("SNAP", 0)):
+        zxids = {"learner_zxid": 0x100000005, "target_zxid": 0x100000004}
+        events.append(LearnerSyncing(learner=1, mode=mode, proposals=proposals, reason="why", **zxids))
+        events.append(SyncReceived(mode=mode, zxid=0x100000004, proposals=proposals))
+    events.append(LearnerSynced(learner=1, observer=False))
+    (election,) = in_the_page(modules, [*STORY, *at(*((STORY[-1].wall_ms, 2, event) for event in events))])
+    sentences = [step["text"] for step in election["steps"][-len(events) :]]
+    assert sentences == [describe_election_event(event) for event in events]
+    assert len(set(sentences)) == len(events)
 
 
 def test_election_is_grouped_by_round(modules: Page) -> None:
@@ -191,10 +212,10 @@ def test_previous_and_next_election_navigation(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
     expect(page.locator("#which option").nth(1)).to_be_attached()
     newest = page.input_value("#which")
-    page.get_by_role("button", name="Previous election").click()
+    page.get_by_role("button", name="Older election").click()
     before = page.input_value("#which")
     assert int(before) < int(newest)
-    page.get_by_role("button", name="Next election").click()
+    page.get_by_role("button", name="Newer election").click()
     expect(page.locator("#which")).to_have_value(newest)
 
 

@@ -47,6 +47,12 @@ class GrayFailure(msgspec.Struct, frozen=True):
     hung: tuple[int, ...]
     frozen: tuple[int, ...]
 
+    def __str__(self) -> str:
+        parts = [f"nothing from {a} to {b}" for a, b in self.cuts]
+        parts += [f"the disk of peer {peer} hangs" for peer in self.hung]
+        parts += [f"peer {peer} is paused" for peer in self.frozen]
+        return ", ".join([*parts, f"peer {self.hub} still reaches a quorum"])
+
 
 def draw_gray_failure(rng: random.Random, config: QuorumConfig, leader: int | None) -> GrayFailure:
     """Draw a gray failure in which one voter still reaches a quorum. The ``leader`` is usually affected."""

@@ -202,11 +202,11 @@ def describe_election_event(event: Event, mine: "kinds.RoundStarted | kinds.Vote
             return _vote_received(event, mine)
         case kinds.Elected():
             return (
-                f"a quorum agrees: peer {event.leader} is elected in round {event.round} by {_peers(event.voters)}, "
-                f"{event.duration_ms} ms after this peer began to look"
+                f"a quorum agrees after {event.duration_ms} ms: peer {event.leader} is elected in round {event.round} "
+                f"by {_peers(event.voters)}"
             )
         case kinds.PhaseChanged():
-            return f"{event.phase}, epoch {event.epoch}"
+            return _PHASES.get(event.phase, "{phase}, epoch {epoch}").format(phase=event.phase, epoch=event.epoch)
         case kinds.Established():
             fed = f", fed by peer {event.master}" if event.master not in (-1, event.leader) else ""
             if event.role == "leader":
@@ -222,15 +222,45 @@ def _describe_link_event(event: Event) -> str:
         case kinds.LinkDown():
             return f"{event.kind} link with peer {event.peer} ended: {event.reason}"
         case kinds.LearnerSyncing():
-            return (
-                f"peer {event.learner} is at {_zxid(event.learner_zxid)} and gets {event.mode} to "
-                f"{_zxid(event.target_zxid)}, {event.proposals} proposals"
-            )
+            return _describe_sync(event)
         case kinds.LearnerSynced():
-            return f"peer {event.learner} has the history"
+            return f"peer {event.learner} has confirmed that it stored the history, so it is in sync"
         case kinds.SyncReceived():
-            return f"has received {event.mode} to {_zxid(event.zxid)}, {event.proposals} proposals"
+            return (
+                f"has stored the leader's history on its disk, where a crash cannot lose it: {event.mode} to "
+                f"{_zxid(event.zxid)}, {_transactions(event.proposals)}"
+            )
     return ""
+
+
+_PHASES: Final = {
+    "discovery": "begins discovery, to agree on the leader's epoch; the highest that it has accepted is {epoch}",
+    "synchronization": (
+        "is synchronizing for epoch {epoch}: a follower must store the leader's history before it serves"
+    ),
+    "broadcast": "begins the broadcast of epoch {epoch}: a quorum has the leader's history, so writes can be committed",
+}
+
+
+def _describe_sync(event: kinds.LearnerSyncing) -> str:
+    """Explain why a learner is synchronized by DIFF, TRUNC or SNAP, and what it receives."""
+    at, target = f"peer {event.learner} is at {_zxid(event.learner_zxid)}", _zxid(event.target_zxid)
+    transactions = _transactions(event.proposals)
+    if event.mode == "SNAP":
+        because = event.reason and f", because {event.reason}"
+        return f"{at} and gets a SNAP, a copy of the whole tree at {target}{because}"
+    if event.mode == "TRUNC":
+        return (
+            f"{at}, which the leader's history lacks, so it gets a TRUNC: it cuts its log back to {target}, and then "
+            f"receives {transactions}"
+        )
+    if not event.proposals:
+        return f"{at} and lacks nothing, so it gets an empty DIFF"
+    return f"{at} and has only fallen behind, so it gets a DIFF: the {transactions} that it lacks, up to {target}"
+
+
+def _transactions(count: int) -> str:
+    return f"{count} transaction{'' if count == 1 else 's'}"
 
 
 def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:

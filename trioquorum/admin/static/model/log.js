@@ -20,6 +20,9 @@ const OTHERS = new Set([
 /** A frame's retention class: "state" is kept at any age, "other" and "batch" for `HISTORY_MS`. Each has its own limit. */
 const kindOf = ({ fact }) => (!fact ? "state" : BATCHES.has(fact.event) ? "batch" : OTHERS.has(fact.event) ? "other" : "state");
 
+/** Compares frames of different peers. Simulated events share times, so a recording's own `order` breaks ties. */
+export const byTime = (a, b) => a.wall_ms - b.wall_ms || (a.order ?? 0) - (b.order ?? 0);
+
 /** The number of time-ordered frames at or before `ms`. */
 export const after = (frames, ms) => count(frames, (wall_ms) => wall_ms <= ms);
 

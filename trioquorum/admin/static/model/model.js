@@ -1,6 +1,6 @@
 // Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
 import { lastLosses, missedIn } from "./crash_times.js";
-import { HISTORY_MS, PeerLog, after, firstFrom } from "./log.js";
+import { HISTORY_MS, PeerLog, after, byTime, firstFrom } from "./log.js";
 import { blank, fold, crashedBy } from "./state.js";
 
 const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
@@ -110,7 +110,7 @@ export class Model extends EventTarget {
         if (frame.fact && wanted(frame)) found.push(frame);
       }
     }
-    return id === null ? found.sort((a, b) => a.wall_ms - b.wall_ms) : found;
+    return id === null ? found.sort(byTime) : found;
   }
 
   /** Samples of a peer between two times. */
@@ -250,22 +250,22 @@ export class Model extends EventTarget {
     if (this.live) this.#changed();
   }
 
-  /** Replace everything by a recording: its head, and `[peer, frame]` by time. */
+  /** Replace everything by a recording: its head, and `[peer, frame]` in causal order. Its start is shown. */
   load(head, frames) {
     this.#peers.clear();
     this.members = head.members;
     this.recording = head;
     const ids = head.members.map((member) => member.id);
-    for (const [id, frame] of frames) {
+    for (const [order, [id, frame]] of frames.entries()) {
       const { log } = this.#of(id);
       if (frame.frame === "sample") log.measure(frame);
-      else log.add({ ...frame, peer: id });
+      else log.add({ ...frame, peer: id, order });
       if (frame.fact?.event !== "struck") continue;
       for (const peer of crashedBy(frame.fact, ids)) {
-        this.#of(peer).log.add({ ...frame, fact: { event: "page_lost", crashed: true }, peer });
+        this.#of(peer).log.add({ ...frame, fact: { event: "page_lost", crashed: true }, peer, order: order + 0.5 });
       }
     }
-    this.scrub(this.range()[1]);
+    this.scrub(this.range()[0]);
     this.dispatchEvent(new Event("loaded"));
   }
 
@@ -304,6 +304,6 @@ const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { 
 /** A frame without the `peer` field that the model added; a snapshot has its own. */
 function asReceived(frame) {
   if (frame.frame === "snapshot") return frame;
-  const { peer: _, ...told } = frame;
+  const { peer: _, order: __, ...told } = frame;
   return told;
 }

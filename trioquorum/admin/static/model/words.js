@@ -70,13 +70,30 @@ function established(fact) {
 
 function elected(fact) {
   const who = `peer ${fact.leader} is elected in round ${fact.round} by ${peersText(fact.voters)}`;
-  return `a quorum agrees: ${who}, ${fact.duration_ms} ms after this peer began to look`;
+  return `a quorum agrees after ${fact.duration_ms} ms: ${who}`;
 }
 
-function synced(fact) {
-  const gets = `gets ${fact.mode} to ${zxidText(fact.target_zxid)}, ${count(fact.proposals, "proposal")}`;
-  return `peer ${fact.learner} is at ${history(fact.learner_zxid)} and ${gets}`;
+function phase({ phase, epoch }) {
+  if (phase === "discovery") return `begins discovery, to agree on the leader's epoch; the highest that it has accepted is ${epoch}`;
+  if (phase === "synchronization") return `is synchronizing for epoch ${epoch}: a follower must store the leader's history before it serves`;
+  if (phase === "broadcast") return `begins the broadcast of epoch ${epoch}: a quorum has the leader's history, so writes can be committed`;
+  return `${phase}, epoch ${epoch}`;
 }
+
+/** Why a learner is synchronized by DIFF, TRUNC or SNAP, and what it receives. */
+function syncing(fact) {
+  const [at, target] = [`peer ${fact.learner} is at ${history(fact.learner_zxid)}`, zxidText(fact.target_zxid)];
+  const transactions = count(fact.proposals, "transaction");
+  if (fact.mode === "SNAP") return `${at} and gets a SNAP, a copy of the whole tree at ${target}${fact.reason ? `, because ${fact.reason}` : ""}`;
+  if (fact.mode === "TRUNC") {
+    return `${at}, which the leader's history lacks, so it gets a TRUNC: it cuts its log back to ${target}, and then receives ${transactions}`;
+  }
+  if (!Number(fact.proposals)) return `${at} and lacks nothing, so it gets an empty DIFF`;
+  return `${at} and has only fallen behind, so it gets a DIFF: the ${transactions} that it lacks, up to ${target}`;
+}
+
+const received = (fact) =>
+  `has stored the leader's history on its disk, where a crash cannot lose it: ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "transaction")}`;
 
 const members = (fact) =>
   `version ${fact.version}: ${peersText(fact.voters)} vote, ${peersText(fact.observers)} observe`;
@@ -92,7 +109,7 @@ const SENTENCES = {
   vote_changed: (fact, mine) => `votes for ${candidate(fact)} from now on: ${whyChanged(fact, mine)}`,
   vote_heard: voteReceived,
   elected,
-  phase_changed: (fact) => `${fact.phase}, epoch ${fact.epoch}`,
+  phase_changed: phase,
   established,
   read_only_began: () => "has been without a leader long enough to accept read-only clients",
   // Links and learners
@@ -104,14 +121,14 @@ const SENTENCES = {
   frame_dropped: (fact) => `dropped a frame of peer ${fact.peer} (${fact.kind}): ${fact.reason}`,
   own_name_is_loopback: (fact) => `is listed as ${fact.host}, which is ${fact.address} here: ${fact.reason}`,
   port_blocked: (fact) => `cannot bind ${fact.address} for ${fact.kind}, and is retrying: ${fact.reason}`,
-  learner_syncing: synced,
+  learner_syncing: syncing,
   learner_sync_progress: (fact) =>
     `is synchronizing peer ${fact.learner} (${fact.stage}): ${count(fact.sent_bytes, "byte")} sent so far`,
-  learner_synced: (fact) => `peer ${fact.learner} has the history`,
+  learner_synced: (fact) => `peer ${fact.learner} has confirmed that it stored the history, so it is in sync`,
   learner_left: (fact) => `peer ${fact.learner} has disconnected: ${fact.reason}`,
   learners_listening: (fact) => `listens for observers at ${fact.address}`,
   sync_progress: (fact) => `is synchronizing with peer ${fact.master}: ${count(fact.received_bytes, "byte")} received so far`,
-  sync_received: (fact) => `has received ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "proposal")}`,
+  sync_received: received,
   // Members
   dynamic_file_not_written: (fact) => `cannot write the new membership to ${fact.file}: ${fact.reason}`,
   membership_kept: (fact) => `its configuration file differs from membership version ${fact.version}, which takes precedence`,

@@ -25,8 +25,8 @@ export function mount(root, context) {
   const part = button("Partition", () => parted(rows, order, toast), { id: "partition", title: "Block all traffic between the chosen sides" });
   const heal = button("Heal", () => order({ do: "heal" }), { id: "heal", disabled: true });
   root.hidden = false;
-  const past = el("p", { class: "dim", hidden: true }, "The past is shown. Go back to now to break something.");
-  const heads = ["Peer", "Process", "", "Side of a partition"].map((name) => el("th", { scope: "col" }, name));
+  const past = el("p", { class: "dim past", hidden: true }, "The past is shown. Go back to now to break something.");
+  const heads = ["Peer", "Process", "Action", "Side of a partition"].map((name) => el("th", { scope: "col" }, name));
   const acts = el("div", {},
     el("div", { class: "row" }, el("h2", {}, "Break something"), el("span", { class: "grow" }), cut, part, heal),
     el("table", {}, el("caption", { class: "sr" }, "The peers of the ensemble"), el("thead", {}, el("tr", {}, heads)), rows));

@@ -8,7 +8,7 @@ import { newestOf } from "../model/replay.js";
 import { quorumText } from "../model/quorum.js";
 import { lasted, peersText } from "../model/words.js";
 
-const QUIET = new Set(["link_up", "link_down", "learner_syncing", "learner_synced", "sync_received", "phase_changed"]);
+const QUIET = new Set(["link_up", "link_down"]);
 const NONE = "There is no election in the recorded time.";
 const STEP_KEYS = { ArrowDown: 1, ArrowUp: -1, PageDown: 10, PageUp: -10, Home: -Infinity, End: Infinity };
 const NEAR_PX = 40;
@@ -47,13 +47,13 @@ class Explained {
   constructor(root, model, book) {
     this.#model = model;
     this.#book = book;
-    const older = button("‹", () => this.#move(-1), { "aria-label": "Previous election" });
-    const newer = button("›", () => this.#move(1), { "aria-label": "Next election" });
+    const older = button("‹", () => this.#move(-1), { "aria-label": "Older election" });
+    const newer = button("›", () => this.#move(1), { "aria-label": "Newer election" });
     older.append(el("span", { class: "wide" }, " Older"));
     newer.prepend(el("span", { class: "wide" }, "Newer "));
     root.classList.add("explained");
     root.append(
-      el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " include links and synchronization")),
+      el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " include links")),
       this.#said,
       this.#facts,
       this.#drawing,

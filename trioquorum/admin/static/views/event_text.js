@@ -1,5 +1,6 @@
 // Shared by the views of peers' events: a peer's name, text with zxids in it, a rate limit for drawing.
 import { colour, el } from "./dom.js";
+import { byTime } from "../model/log.js";
 import { zxidParts } from "../model/state.js";
 
 const PACE_MS = 250;
@@ -38,7 +39,7 @@ export function framesOf(
   { peers = [0, ...model.ids()], from_ms = -Infinity, to_ms = model.now_ms } = {},
 ) {
   const found = peers.flatMap((id) => model.events(id, from_ms, to_ms).filter(wanted));
-  return found.sort((a, b) => a.wall_ms - b.wall_ms);
+  return found.sort(byTime);
 }
 
 /** Make children of `parent` exactly `wanted`, moving nothing that is in place: focus and selection stay. */

@@ -8,6 +8,7 @@ const WAIT_MS = 3000; // time to wait for all peers to report the commit
 export class Follower {
   root = el("details", { class: "follow", hidden: true });
   #path = "";
+  #until = 0; // until this time, the steps are still arriving
   #model;
   #feeds;
   #received = [];
@@ -24,7 +25,7 @@ export class Follower {
 
   /** Show the write `zxid` to `path`; times are the browser's. */
   follow(path, zxid, sent_ms, replied_ms) {
-    const until = Date.now() + WAIT_MS;
+    this.#until = Date.now() + WAIT_MS;
     this.#path = path;
     this.at(path);
     const show = () => {
@@ -36,7 +37,8 @@ export class Follower {
       const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all peers";
       const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
       this.root.replaceChildren(summary, timeline(steps, sent_ms));
-      if (missing > 0 && Date.now() < until) setTimeout(show, 120);
+      this.#reveal();
+      if (missing > 0 && Date.now() < this.#until) setTimeout(show, 120);
     };
     show();
   }
@@ -44,6 +46,12 @@ export class Follower {
   /** Show the timeline only while the selected node, `path`, is the one that was written. */
   at(path) {
     this.root.hidden = path !== this.#path;
+    this.#reveal();
+  }
+
+  /** Scroll the open timeline of a new write into view, once the node around it has been drawn. */
+  #reveal() {
+    if (this.root.open && Date.now() < this.#until) requestAnimationFrame(() => this.root.scrollIntoView({ block: "nearest" }));
   }
 
   #steps(zxid, sent_ms, replied_ms) {

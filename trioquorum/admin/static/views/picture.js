@@ -68,10 +68,15 @@ class Picture {
     const members = new Map(scene.members.map((member) => [member.id, member]));
     const ahead = [...states.values()].reduce((most, { alive, zxid }) => (alive && zxid > most ? zxid : most), -1n);
     for (const id of ids) {
-      this.#shapes.get(id)?.update(states.get(id), { ahead, side: sideOf(groups, id), silence_ms: model.silence_ms(id), matter: diagnose(scene, id), place: members.has(id) ? addressOf(members.get(id)) : "" });
+      this.#shapes.get(id)?.update(states.get(id), { ahead, side: sideOf(groups, id), silence_ms: model.silence_ms(id), matter: this.#matter(scene, id), place: members.has(id) ? addressOf(members.get(id)) : "" });
     }
     this.#link(links(ids, states, groups));
     this.#strike();
+  }
+
+  /** A peer's diagnosis. At the start of a recording nothing is known of a peer, which does not make it unreachable. */
+  #matter(scene, id) {
+    return this.#model.recording && scene.states.get(id).role === "unknown" ? { kind: "unseen" } : diagnose(scene, id);
   }
 
   /** Lay the peers out again if the members or the available space have changed. */

@@ -36,7 +36,7 @@ function section(title, lead, steps) {
   return el(
     "section",
     { class: "round" },
-    el("h3", {}, title),
+    el("h2", {}, title),
     lead,
     steps && el("details", { open: true }, el("summary", {}, "Step by step"), steps),
   );

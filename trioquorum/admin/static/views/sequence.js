@@ -23,6 +23,8 @@ const MARKS = {
   page_lost: () => "✕ unreachable",
   page_paused: (fact) => (fact.paused ? "‖ paused" : "► resumed"),
   phase_changed: (fact) => fact.phase.replace("synchronization", "syncing"),
+  learner_syncing: (fact) => `${fact.mode} for ${fact.learner}`,
+  learner_synced: (fact) => `${fact.learner} is in sync`,
   sync_received: (fact) => `got ${fact.mode}`,
   data_untrusted: () => "does not vote",
 };
@@ -120,9 +122,10 @@ function shape(step, before, place, y) {
   const said = `${wall_ms - place.began_ms} ms, ${name}${text}${times > 1 ? `, ${times} times` : ""}`;
   const when = before?.frame.wall_ms === wall_ms ? "" : since(wall_ms - place.began_ms);
   const draw = fact.event === "vote_heard" ? arrow : ACROSS.has(fact.event) ? across : mark;
+  // The title is also the accessible name; an aria-label would have to repeat the drawn words.
   return svg(
     "g",
-    { class: `seq seq-${fact.event}`, "data-step": key, role: "option", id: `step-${key}`, "aria-label": said },
+    { class: `seq seq-${fact.event}`, "data-step": key, role: "option", id: `step-${key}` },
     svg("title", {}, said),
     svg("rect", { x: 0, y: y - ROW / 2, width: place.width, height: ROW, class: "band" }),
     svg("text", { x: LEFT - 8, y: y + 4, "text-anchor": "end", class: "at" }, when),

@@ -9,15 +9,15 @@ const FRESH_MS = 20000; // the replay button is highlighted for this long after 
 
 const time = (ms) => (ms > 0 ? `since ${timeText(ms)}` : "");
 
-/** Mount the status area under the diagram; its space is always reserved, so that the layout does not shift. */
+/** Mount the status area under the controls. Its height is fixed, so that its text never moves them. */
 export function mount(root, context) {
   const { model, book } = context;
-  const lines = el("ul", { class: "matters", role: "status" });
+  const lines = el("ul", { class: "matters" });
   const said = el("span", { class: "said" });
   const see = button("► Replay slowly", () => context.replay(), { class: "see", title: "Play the last election again, in 8 seconds" });
   const back = button("● Back to now", () => context.toNow(), { class: "main back", hidden: true });
   const offer = el("p", { class: "offer row", role: "status", hidden: true }, said, see, back);
-  root.append(el("div", { class: "news" }, lines, offer));
+  root.append(el("div", { class: "news" }, el("div", { role: "status" }, lines), offer));
   let last = "";
   const draw = paced(() => {
     const found = news(model.scene(), model.live);

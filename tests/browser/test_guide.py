@@ -1,0 +1,124 @@
+"""Follows the guide to watching an election on a laptop's screen, and checks every state of the page with axe-core."""
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.browser.conftest import RunningEnsemble
+from tests.project.docs.pages import ROOT, blocks, read
+
+pytestmark = [pytest.mark.realtime, pytest.mark.long]
+
+GUIDE = "ops/docs/watch-an-election.md"
+LAPTOP = {"width": 1366, "height": 660}
+AXE = ROOT / "build/node/node_modules/axe-core/axe.min.js"
+
+VIOLATIONS = """async () => {
+    const { violations } = await axe.run({ rules: { "label-content-name-mismatch": { enabled: true } } });
+    return violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
+}"""
+
+POSITIONS = """() => [
+    ...document.querySelectorAll(".peer .body, #controls :is(button, input):not([hidden])"),
+].map((it) => {
+    const { x, y, width, height } = it.getBoundingClientRect();
+    const stage = document.getElementById("stage").getBoundingClientRect();
+    const isVisible = y >= stage.top && y + height <= Math.min(stage.bottom, innerHeight) && x + width <= stage.right;
+    return isVisible ? [x, y, width, height].map(Math.round) : null;
+})"""
+
+
+def assert_accessible(page):
+    if not AXE.exists():
+        pytest.skip("axe-core is not installed; .ci/install has the command")
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(AXE.read_text("utf-8"))
+    assert page.evaluate(VIOLATIONS) == []
+
+
+def click(page, name, within="body"):
+    """Click a control by the name that the guide gives it."""
+    assert f"**{name}**" in read(GUIDE)
+    page.locator(within).locator("button", has_text=name).first.click()
+
+
+@pytest.fixture
+def fresh(blank, tmp_path):
+    """The page of an ensemble without any transaction, as the guide's reader has it."""
+    with RunningEnsemble(tmp_path) as started:
+        blank.page.set_viewport_size(LAPTOP)
+        blank.page.goto(started.url)
+        yield blank
+        assert blank.problems == []
+
+
+def test_election_and_synchronization(fresh):
+    page = fresh.page
+    fresh.leader()
+    expect(page.locator("#controls tr[data-peer]")).to_have_count(3)
+    expect(page.locator(".offer")).to_be_visible()
+    positions = page.evaluate(POSITIONS)
+    assert None not in positions
+
+    victim = fresh.leader()
+    row = f'#controls tr[data-peer="{victim}"]'
+    click(page, "Kill", row)
+    page.wait_for_selector('#health[data-level="degraded"]')
+    page.wait_for_selector(f'.peer.role-leading.serving:not([data-peer="{victim}"])')
+    assert page.evaluate(POSITIONS) == positions
+    click(page, "Follow a write")
+    expect(page.locator('.timeline [data-kind="replied"]')).to_be_in_viewport()
+    expect(page.locator('.timeline [data-kind="sent"]')).to_be_in_viewport()
+    click(page, "Restart", row)
+    page.wait_for_selector('#health[data-level="healthy"]')
+    click(page, "Election", "#tabs")
+    expect(page.locator("#which option").first).to_contain_text(f"peer {victim} joined")
+    click(page, "Newer")
+    expect(page.locator(".rounds")).to_contain_text("gets a SNAP, a copy of the whole tree")
+    assert_accessible(page)
+
+    for act, shown in (
+        (lambda: fresh.order(1, "pause"), '[data-do="resume"]:visible'),
+        (lambda: fresh.order(2, "pause"), '#health:not([data-level="healthy"], [data-level="degraded"])'),
+        (fresh.reset_faults, '#health[data-level="healthy"]'),
+        (lambda: page.locator("#scrub").press("ArrowLeft"), "#controls .past"),
+    ):
+        act()
+        page.wait_for_selector(shown)
+        assert page.evaluate(POSITIONS) == positions
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_axe_finds_nothing_on_any_tab(opened, theme):
+    page = opened.page
+    page.emulate_media(color_scheme=theme)
+    for tab in ("election", "charts", "tree/zookeeper/config", "clients", "top", "tasks", "events"):
+        page.goto(f"{page.url.partition('#')[0]}#{tab}")
+        expect(page.locator(f".view-{tab.partition('/')[0]}")).to_be_visible()
+        page.wait_for_timeout(500)
+        assert_accessible(page)
+
+
+def test_recording_opens_at_its_start_in_causal_order(opened, tmp_path):
+    start, simulate = blocks(GUIDE, "sh")
+    assert start == "trioquorum ensemble\n"
+    subprocess.run([sys.executable, "-m", *shlex.split(simulate)], cwd=tmp_path, check=True, capture_output=True)
+    page = opened.page
+    page.set_input_files("#recording", Path(tmp_path, "run.rec"))
+    expect(page.locator("#summary")).to_contain_text("Recording")
+    expect(page.locator("#history output")).to_have_text("0.000 s")
+    expect(page.locator("#health")).not_to_have_attribute("data-level", "down")
+    expect(page.locator("#which option:checked")).to_contain_text("round 1")
+    looking = set()
+    for step in page.locator(".seq title").all_text_contents():
+        words = step.partition(" ms, ")[2].split()
+        if words[2:5] == ["looks", "for", "a"]:
+            looking.add(words[1])
+        elif words[2:4] == ["learns", "that"]:
+            assert words[5].rstrip(",") in looking, step
+    assert looking == {"1", "2", "3"}
+    assert_accessible(page)
