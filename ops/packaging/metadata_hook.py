@@ -22,7 +22,7 @@ You need Python 3.11 or newer. Run these commands in a virtual environment:
 
 ```sh
 pip install 'trioquorum[testing]'
-trioquorum ensemble  # runs three servers until Ctrl-C, and prints their addresses
+trioquorum ensemble  # runs three servers until Ctrl-C; hello.py can use them
 ```"""
 
 

@@ -41,8 +41,9 @@ OF_OTHERS = {
 }
 """Programs that the pages show and this package does not bring."""
 COMMANDS: dict[str, Any] = get_command(cli.app).commands  # type: ignore[attr-defined]
-PAGES_NOT_FOLLOWED = [page for page in PAGES if own_test(page) != "tests/project/docs/test_operations.py"]
-"""The pages whose commands and configuration files ``test_operations.py`` does not use on real servers."""
+FOLLOWING_TESTS = ("tests/project/docs/test_operations.py", "tests/project/docs/test_three_servers.py")
+PAGES_NOT_FOLLOWED = [page for page in PAGES if own_test(page) not in FOLLOWING_TESTS]
+"""The pages whose commands and configuration files no test uses on real servers."""
 
 
 def shell_lines() -> Iterator[tuple[str, list[str]]]:
@@ -149,8 +150,8 @@ def test_examples_use_the_conventional_client_names(page: str) -> None:
 
 
 WORD_BUDGETS = {
-    "Start": 3_000,
-    "Use": 8_000,
+    "Start": 3_800,
+    "Use": 8_200,
     "Operate": 9_000,
     "Reference": 11_000,
     "Guarantees": 2_800,

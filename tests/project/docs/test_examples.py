@@ -44,5 +44,7 @@ def test_program_runs(program, tmp_path):
     (tmp_path / name).write_text(PROGRAMS[program], "utf-8")
     command = [sys.executable, "-W", "error", *(["-m", "pytest", "-q"] if name.startswith("test_") else []), name]
     env = os.environ | PLUGINS | {"PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "transports")))}
+    if "pytest.mark.trio" in PROGRAMS[program]:
+        env["PYTEST_ADDOPTS"] += " -p pytest_trio.plugin"
     ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr

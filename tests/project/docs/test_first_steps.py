@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.kit.launcher import free_ports, wait_until
-from tests.project.docs.pages import ROOT, all_blocks, blocks, steps
+from tests.project.docs.pages import ROOT, all_blocks, blocks, read, steps
 from tests.project.docs.user import User, assert_shown, expect
+from trioquorum.cli.shared import BASE_PORT
+from trioquorum.tools.local.ensemble import page_port
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -52,7 +54,7 @@ def read_until_serving(ensemble):
 
 def follow_demo(user):
     """Run ``ops/demo``, type the commands that it suggests in another terminal, and stop it."""
-    with user.start("ops/demo 2>&1") as demo:
+    with user.start("ops/demo --base-port 0 2>&1") as demo:
         output = read_until_serving(demo)
         activate, status = (re.search(pattern, output)[1] for pattern in (r"run: (.*)", r"state +(.*)"))
         assert "quorum: yes" in user.run(f"cd /; {activate}; {status}")
@@ -67,21 +69,19 @@ def test_demo_installs_only_what_its_instructions_use_into_a_new_checkout(tmp_pa
 
 
 def test_demo_resolves_paths_in_the_directory_of_its_caller(installed, tmp_path):
-    with User(tmp_path).start(f"{installed.parents[1]}/ops/demo --data-dir kept 2>&1") as demo:
+    with User(tmp_path).start(f"{installed.parents[1]}/ops/demo --base-port 0 --data-dir kept 2>&1") as demo:
         read_until_serving(demo)
     assert (tmp_path / "kept/peers.toml").exists()
 
 
 def test_readme(installed, tmp_path):
-    scripts, install, tests, run_tests, service = (text for _, text in all_blocks(README))
+    hello, scripts, service = (text for _, text in all_blocks(README))
     assert [line.partition("  #")[0] for line in scripts.splitlines()] == ["ops/demo", "ops/test"]
-    assert install in blocks(TUTORIAL, "sh")[0].splitlines(keepends=True)
+    assert f"`{blocks(TUTORIAL, 'sh')[0].splitlines()[-1]}`" in read(README)
+    assert hello == blocks("ops/docs/index.md", "python")[0], "test_three_servers.py runs this hello.py"
     follow_demo(User(installed.parents[1]))
 
     user = User(tmp_path, installed)
-    assert user.save(tests) == "test_config.py"
-    assert "2 passed" in user.run(run_tests)
-
     members = [f"127.0.0.1:{port}" for port in free_ports(3)]
     user.save(re.sub(r"members = .*", f"members = {members}", service))
     with ExitStack() as stack:
@@ -112,7 +112,8 @@ def start_ensemble(user, stack, transcript):
     ensemble = stack.enter_context(user.start(f"{command} --base-port 0 2>&1"))
     output = read_until_serving(ensemble)
     hosts = re.search(r"Clients connect to (\S+)", output)[1]
-    assert_shown(output.replace(hosts, TUTORIAL_HOSTS), shown)
+    page = f"http://127.0.0.1:{page_port(BASE_PORT)}"
+    assert_shown(re.sub(r"http://\S+", page, output.replace(hosts, TUTORIAL_HOSTS)), shown)
     return ensemble, hosts
 
 

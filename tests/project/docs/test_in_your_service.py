@@ -97,6 +97,34 @@ def test_fastapi(start, operator):
     assert Election(operator, "/api-leader").candidates() == []
 
 
+def test_background_work_moves_to_the_next_leader(start, tmp_path):
+    pytest.importorskip("uvicorn")
+    output = tmp_path / "output"
+    with output.open("ab") as file:
+        command = ("-m", "uvicorn", "background:app", "--log-level", "warning", "--port")
+        servers = {it.pid: it for it in (start(*command, port, stdout=file) for port in free_ports(2))}
+
+    def sweepers():
+        return [pid for pid, _ in groupby(map(int, re.findall(r"(\d+)\n", output.read_text())))]
+
+    (first,) = wait_until("one sweeps", sweepers, WITHIN_S)
+    servers[first].terminate()
+    servers.pop(first).wait(WITHIN_S)
+    wait_until("the other one sweeps", lambda: sweepers() == [first, *servers], WITHIN_S)
+
+
+def test_running_job_is_skipped(start, operator):
+    pytest.importorskip("celery")
+
+    def run_twice():
+        program = "from skipping import rebuild_index as job; print(job(), job())"
+        return start("-c", program, stdout=subprocess.PIPE).communicate(timeout=WITHIN_S)[0]
+
+    with Lock(operator, "/locks/index"):
+        assert run_twice() == b"skipped skipped\n"
+    assert run_twice() == b"rebuilt rebuilt\n"
+
+
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
 def test_flask_with_a_scheduler_under_gunicorn(options, start, operator):
     """gunicorn finds ``gunicorn.conf.py`` in the working directory."""
