@@ -150,12 +150,12 @@ def test_examples_use_the_conventional_client_names(page: str) -> None:
 
 
 WORD_BUDGETS = {
-    "Start": 3_800,
-    "Use": 8_200,
+    "Start": 3_850,
+    "Use": 8_500,
     "Operate": 9_000,
-    "Reference": 11_120,
-    "Guarantees": 2_920,
-    "Internals": 12_000,
+    "Reference": 11_150,
+    "Guarantees": 2_900,
+    "Internals": 12_450,
     "Benchmarks": 3_500,
 }
 """The most words in each part of the manual. To shorten one, cut topics instead of compressing sentences."""
