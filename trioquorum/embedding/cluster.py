@@ -107,7 +107,7 @@ def cluster(
     """
     if isinstance(members, str):
         members = members.split(",")
-    members = list(members) if isinstance(members, Iterable) else [members]
+    members = list(members) if isinstance(members, Iterable) else [members]  # type: ignore[redundant-expr]
     if not all(isinstance(each, str) for each in (me, *members)):
         raise TypeError("me is an address, and members is a list of addresses, each a string like '10.0.0.1:2888'")
     if isinstance(secret, bytes):
