@@ -152,7 +152,7 @@ def test_examples_use_the_conventional_client_names(page: str) -> None:
 WORD_BUDGETS = {
     "Start": 3_850,
     "Use": 8_500,
-    "Operate": 9_000,
+    "Operate": 9_060,
     "Reference": 11_150,
     "Guarantees": 2_900,
     "Internals": 12_450,

@@ -209,6 +209,7 @@ class RandomOperator:
         if len(fleet.voters) < 3:
             return False
         dead = self.rng.sample(fleet.voters, self.rng.choice((1, 1, 2)))
+        await fleet.switch_off(fleet.former)
         await fleet.stop(*dead, crash=True)
         for sid in dead:
             fleet.machine(sid).disk = MemoryDisk()
@@ -270,6 +271,7 @@ class RandomOperator:
         fleet, chosen = self.fleet, self.rng.choice(self.fleet.voters)
         if len(fleet.voters) < 2:
             return False
+        await fleet.switch_off(fleet.former)
         await fleet.stop()
         for sid in fleet.members:
             machine = fleet.machine(sid)

@@ -11,7 +11,7 @@ from tests.protocol.reconfig.random_operator import server_lines
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced, without
 from trioquorum.config.server import MembershipSource
 from trioquorum.config.zookeeper.servers import next_dynamic_file
-from trioquorum.events import LinkRefused, MembershipProposed
+from trioquorum.events import LinkRefused, MembershipKept, MembershipProposed
 from trioquorum.storage.epochs import MEMBERSHIP_FILE
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
@@ -184,5 +184,29 @@ async def test_recovered_server_with_a_stale_file_names_a_remedy_that_works(auto
         assert "list them in this server's file" in refusals[-1]
         await fleet.stop(1)
         fleet.distribute(1)
+        await fleet.start(1)
+        await fleet.check()
+
+
+async def test_empty_server_that_adopts_a_former_servers_list_names_a_remedy_that_works(autojump_clock):
+    """Without data, it cannot tell that list from a current one that its file has missed."""
+    async with open_fleet() as fleet:
+        await found_reconfigured(fleet)
+        fleet.former = fleet.retire(2, 3)[:1]
+        fleet.members |= {sid: fleet.add_machine(sid) for sid in (5, 6)}
+        await fill_disks(fleet, restored)
+        fleet.given_up = set()
+        fleet.machine(1).disk = MemoryDisk()
+        fleet.ensemble.trace.clear()
+        await fleet.start(1)
+        await start_former_servers(fleet)
+        assert MEMBERSHIP_FILE in fleet.machine(1).disk.files
+        await fleet.start(5, 6)
+        await trio.sleep(120)
+        assert fleet.machine(1).established is None
+        warnings = [it.event for it in fleet.ensemble.trace if isinstance(it.event, MembershipKept) and it.peer == 1]
+        assert "remove version-2/membership" in warnings[-1].reason
+        await fleet.switch_off([*fleet.former, fleet.machine(1)])
+        del fleet.machine(1).disk.files[MEMBERSHIP_FILE]
         await fleet.start(1)
         await fleet.check()

@@ -1,4 +1,4 @@
-"""A server that the leader's list does not name follows without a vote, until a reconfiguration adds it (§19.10)."""
+"""A server that the leader's list does not name follows without a vote until it is added (quorum-protocol §19.10)."""
 
 import pytest
 import trio
