@@ -36,6 +36,13 @@ LIVE_ONLY_OPTIONS: Final = ("load", "base_port")
 COMMON_OPTIONS: Final = ("live", "seed", "peers")
 """Options that only ``--live`` takes, and options that both modes take. Others are rejected instead of ignored."""
 
+Faults = Annotated[
+    str,
+    typer.Option(
+        help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds. The checks at the end "
+        "of a run slow the leader and cut links in any case."
+    ),
+]
 Minutes = Annotated[float | None, typer.Option(help="Virtual minutes under faults [default: drawn from the seed].")]
 Keep = Annotated[
     str | None, typer.Option(help="Keep only these faults of the plan: comma-separated numbers, or - for none.")
@@ -55,13 +62,7 @@ def simulate(
     peers: Annotated[
         int | None, typer.Option(help="Voters [default: drawn from the seed; --live: 3].", min=1, max=9)
     ] = None,
-    faults: Annotated[
-        str,
-        typer.Option(
-            help="Allowed faults: all, none, network, disk, process, operators, or a list of kinds. The checks at the "
-            "end of a run slow the leader and cut links in any case."
-        ),
-    ] = "all",
+    faults: Faults = "all",
     minutes: Minutes = None,
     workloads: Annotated[str | None, typer.Option(help="Comma-separated workloads [default: from the seed].")] = None,
     keep: Keep = None,

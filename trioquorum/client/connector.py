@@ -231,8 +231,7 @@ def connect_tcp(
             client that already has a session cannot use it, and waits for a quorum.
         sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
-        renew: True always starts a new session when the session expires, and False never does. By default, the client
-            starts one unless it would hide the loss of ephemeral znodes that you created without a recipe.
+        renew: True always starts a new session when the session expires, and False never does. See above for None.
         wait: With False, the block starts at once and the client connects in the background.
         request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
 

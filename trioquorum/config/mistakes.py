@@ -247,7 +247,7 @@ def _advise_on_key(
     if letters in places and name not in KEYS and not (letters == PEER and not is_table):
         return point_to(*places[letters])
     theirs = {_letters(key): each.setting for key, each in KEYS.items() if each.setting}
-    if letters in theirs:
+    if letters in theirs and (name.removeprefix("zookeeper.") in KEYS or "_" not in name):  # tick_time is a typo.
         home, _, key = theirs[letters].rpartition(".")
         home = home or ENSEMBLE
         place = "" if home == table else f" in {_header(home)}" if in_file else f" in {home}={{...}}"

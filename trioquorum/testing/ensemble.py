@@ -350,10 +350,8 @@ async def open_ensemble(
     """
     _check_call(network, settings, limits)
     specs = tuple(_spec(peer, peers, groups, observer_masters) for peer in range(1, peers + observers + 1))
-    specs = (
-        *(msgspec.structs.replace(it, weight=weight) for it, weight in zip(specs, weights, strict=False)),
-        *specs[len(weights) :],
-    )
+    weighted = (msgspec.structs.replace(it, weight=weight) for it, weight in zip(specs, weights, strict=False))
+    specs = (*weighted, *specs[len(weights) :])
     listed = dict.fromkeys(specs, () if alone else specs)
     for peer in range(len(specs) + 1, len(specs) + joiners + 1):
         joiner = _spec(peer, 0 if groups else peer, (), ())

@@ -84,10 +84,11 @@ def test_every_documented_config_is_on_a_page_that_a_test_follows() -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_documented_programs_use_existing_api(page: str) -> None:
+    own_modules = re.findall(r"(?m)^# (\w+)\.py$", read(page))  # The page's own test runs their imports.
     for block in blocks(page, "python"):
         tree = ast.parse(block)
         for node in ast.walk(tree):
-            if isinstance(node, ast.ImportFrom) and node.module is not None:
+            if isinstance(node, ast.ImportFrom) and node.module not in (None, *own_modules):
                 assert all(hasattr(import_module(node.module), alias.name) for alias in node.names), node.module
             elif isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "client":
                 assert "KazooClient" not in block or hasattr(KazooClient, node.attr), node.attr

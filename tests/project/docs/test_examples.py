@@ -24,7 +24,8 @@ PROGRAMS = {
 def test_no_block_escapes_the_tests(page):
     """A block in another spelling, such as ``py`` or ``bash``, or in a quotation, would be neither run nor parsed."""
     found = all_blocks(page)
-    assert {language for language, _ in found} <= {"python", "console", "sh", "toml", "yaml", "nginx", "text", ""}
+    languages = {"python", "console", "sh", "toml", "yaml", "nginx", "text", ""}
+    assert {language for language, _ in found} <= languages | ({"ini"} if own_test(page) else set())
     assert read(page).count("```") == 2 * len(found)
     if test := own_test(page):
         assert page in read(test)

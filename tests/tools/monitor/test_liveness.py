@@ -97,7 +97,8 @@ async def first_stopped(world, file, monkeypatch):
 
     monkeypatch.setattr(checks, "query_four_letter_word", world.respond)
     monkeypatch.setattr(checks, "_probe_session", sync)
-    monkeypatch.setattr(checks, "survey", skip_survey)
+    monkeypatch.setattr(checks.Survey, "update", skip_survey)
+    monkeypatch.setattr(checks.Survey, "unknowns", lambda *_: [])
     monkeypatch.setattr(Migration, "_run", run)
     with pytest.raises((Stopped, Stuck)) as ended:
         await Migration([file], "trioquorum", len, 6).replace_all(Steps(stop="{id}", start="", runs=True))
