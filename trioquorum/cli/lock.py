@@ -81,7 +81,7 @@ def lock(
         exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
     if not command[0].strip():
         exit_with(Exit.CONFIG, "the name of the command is empty, perhaps from an unset shell variable")
-    from trioquorum.tools.lock.wrapper import NOT_ACQUIRED, Job, run_job
+    from trioquorum.tools.lock.wrapper import NOT_ACQUIRED, Job, die_of_sigint, run_job
 
     session_timeout_ms = round(1000 * (session_timeout_s or SESSION_TIMEOUT_S))
     job = Job(path, command, None if session_timeout_s is None else session_timeout_ms, timeout_s, period_s)
@@ -90,6 +90,8 @@ def lock(
             outcome = trio.run(run_job, job, options.client(session_timeout_ms), options.identities())
     except typer.Exit as failure:  # The codes of the other client commands could be mistaken for the command's own.
         raise typer.Exit(Exit.CONFIG if failure.exit_code == Exit.CONFIG else NOT_ACQUIRED) from None
+    if outcome.is_interrupted:
+        die_of_sigint()
     if outcome.reason:
         exit_with(outcome.code, printable(outcome.reason))
     raise typer.Exit(outcome.code)

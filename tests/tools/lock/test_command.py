@@ -157,8 +157,20 @@ def test_signal_ends_the_wait(wrappers, name):
         waiter = wrappers.start("--", "echo", "ran", prefix=["env", "--default-signal"])
         wrappers.wait_for_contenders(2)
         waiter.send_signal(signal.Signals[name])
-        assert finish(waiter) == (128 + signal.Signals[name], "", "")
+        assert finish(waiter) == (-signal.SIGINT if name == "SIGINT" else 128 + signal.Signals[name], "", "")
         assert len(wrappers.contenders()) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("handler", "code"), [("signal.SIG_DFL", -signal.SIGINT), ("lambda *_: exit(130)", 130)])
+def test_wrapper_dies_of_sigint_only_if_the_command_does(wrappers, handler, code):
+    """A shell aborts its script after Ctrl-C only if its child dies of SIGINT."""
+    program = f"import signal, time; signal.signal(signal.SIGINT, {handler}); print(flush=True); time.sleep(100)"
+    holder = wrappers.start("--", sys.executable, "-c", program, prefix=["env", "--default-signal"])
+    holder.stdout.readline()
+    holder.send_signal(signal.SIGINT)
+    assert finish(holder) == (code, "", "")
+    assert wrappers.contenders() == []
 
 
 @pytest.mark.slow

@@ -69,6 +69,8 @@ class Outcome(NamedTuple):
 
     code: int
     reason: str = ""
+    is_interrupted: bool = False
+    """True if the wrapper received SIGINT, and that signal ended the command or the wait."""
 
 
 _ALREADY_STARTED: Final = Outcome(0)
@@ -102,11 +104,14 @@ class Wrapper:
         self._scope = trio.CancelScope()
         self._early_outcome: Outcome | None = None  # why the command is not started
         self._loss = ""
+        self._has_received_sigint = False
 
     def on_signal(self, number: int) -> None:
         """Forward a signal to the command, or end the wait for the lock. This runs in a signal handler."""
         self._command.forward_signal(number)
-        self._trio_token.run_sync_soon(self._stop_waiting, Outcome(SIGNALLED + number))
+        self._has_received_sigint |= number == signal.SIGINT
+        outcome = Outcome(SIGNALLED + number, is_interrupted=number == signal.SIGINT)
+        self._trio_token.run_sync_soon(self._stop_waiting, outcome)
 
     def _stop_waiting(self, outcome: Outcome) -> None:
         """Leave with ``outcome``, unless the command starts nevertheless. The first outcome is kept."""
@@ -239,10 +244,20 @@ class Wrapper:
         if command.exec_errno is not None:
             return Outcome(NOT_EXECUTABLE, f"{program} cannot be executed: {os.strerror(command.exec_errno)}")
         if command.status is not None:
-            return Outcome(command.status if command.status >= 0 else SIGNALLED - command.status)
+            code = command.status if command.status >= 0 else SIGNALLED - command.status
+            return Outcome(code, is_interrupted=self._has_received_sigint and command.status == -signal.SIGINT)
         if not command.is_finished and not self._loss:
             reason = "the watchdog process failed"
         return Outcome(LOST, f"{path} was lost, and the command was ended: {reason}")
+
+
+def die_of_sigint() -> None:
+    """End this process with SIGINT, because a shell aborts its script after Ctrl-C only if its child dies that way.
+
+    In process 1 of a container, the kernel discards the signal and this function returns.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGINT)
 
 
 @contextmanager
