@@ -90,3 +90,13 @@ def test_stopped_child_that_outlives_the_command_cleans_up(stack):
     command.start(1000)
     assert command.reports()[Message.ENDED] == [3]
     assert command.output.read() == "clean\n"
+
+
+def test_child_in_another_process_group_gets_sigterm(stack):
+    child = "trap 'echo clean; exit' TERM; echo; for i in $(seq 200); do sleep 0.05; done 2>/dev/null"
+    command = Supervised(stack, f"timeout 100 sh <<'END'; echo done\n{child}\nEND")
+    command.start(1000)
+    command.output.readline()
+    command.channel.send(Message.SIGNAL, signal.SIGTERM)
+    assert command.reports()[Message.ENDED] == [-signal.SIGTERM]
+    assert command.output.readline() == "clean\n"

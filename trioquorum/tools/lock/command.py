@@ -23,7 +23,16 @@ from trioquorum.client.recipes.handles import LockHandle, get_hold
 from trioquorum.process.lifecycle import notice
 from trioquorum.tools.lock import watchdog
 from trioquorum.tools.lock.terminal import handle_suspension, reclaim_terminal
-from trioquorum.tools.lock.watchdog import POLL_S, Channel, Message, adopt_orphans, encode_message, signal_group
+from trioquorum.tools.lock.watchdog import (
+    POLL_S,
+    Channel,
+    Message,
+    adopt_orphans,
+    encode_message,
+    kill_strays,
+    signal_group,
+    signal_process,
+)
 
 GRACE_FRACTION: Final = 0.2
 """Share of the session timeout between SIGTERM and SIGKILL."""
@@ -52,6 +61,7 @@ class GuardedCommand:
         self._watchdog = process
         self._is_ready = self._is_declined = self._is_unreachable = False
         self._group: int | None = None
+        self._killed_strays: set[int] = set()
         self._suspended_by: int | None = None
         self._changed = trio.Event()
 
@@ -92,7 +102,7 @@ class GuardedCommand:
             lease.on_change = lambda: None
             if self.is_requested:
                 with trio.CancelScope(shield=True):
-                    await self._end_group()
+                    await self._end_group(handle.fencing_token)
 
     async def _supervise(self) -> None:
         """Wait until the watchdog has finished or failed, and meanwhile give the command access to the terminal."""
@@ -110,30 +120,34 @@ class GuardedCommand:
             else:
                 self._suspended_by = None
 
-    async def _end_group(self) -> None:
+    async def _end_group(self, token: int) -> None:
         """Kill the group unless the watchdog has finished, and wait until the group is empty."""
         self._read_reports()  # The id of a group that has finished may belong to unrelated processes by now.
         if not self.is_finished:
-            self._kill_group()
+            self._kill_group(token)
             self._watchdog.kill()
             await self._wait_until(lambda: self._channel.is_closed)  # A new child reports its group before that.
-            self._kill_group()
+            self._kill_group(token)
             self.is_finished, self.status = False, None  # A late report would describe the wrapper's own SIGKILL.
         if (group := self._group) is None:
             return
         with trio.move_on_after(KILL_WARNING_S) as waiting:
             await self._wait_empty(group)
         if waiting.cancelled_caught:
-            notice(f"waiting for process group {group}, which has survived SIGKILL")
+            notice(f"waiting for process group {group} and its descendants, of which some have survived SIGKILL")
             await self._wait_empty(group)
         reclaim_terminal(group)
 
-    def _kill_group(self) -> None:
+    def _kill_group(self, token: int) -> None:
         if self._group is not None and not self.is_finished:
             signal_group(self._group, signal.SIGKILL)
+            if self._channel.is_closed:  # The wrapper adopts the watchdog's orphans, but may have other children too.
+                self._killed_strays |= kill_strays(self._group, os.getpid(), token)
+            else:
+                self._killed_strays |= kill_strays(self._group, self._watchdog.pid)
 
     async def _wait_empty(self, group: int) -> None:
-        while signal_group(group, 0):
+        while signal_group(group, 0) or any(signal_process(pid, 0) for pid in self._killed_strays):
             with trio.move_on_after(POLL_S):  # Only the exit of this process's own children is reported.
                 await self._changed.wait()
 
@@ -163,6 +177,8 @@ class GuardedCommand:
                     (self.exec_errno,) = values
                 case Message.SUSPENDED:
                     (self._suspended_by,) = values
+                case Message.KILLED:
+                    self._killed_strays.update(values)
                 case Message.ENDED:
                     self.is_finished, self.status = True, values[0]
         self._notify()

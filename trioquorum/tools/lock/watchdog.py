@@ -15,6 +15,9 @@ the wrapper dies                      at once  at the end of the lease
 the command ends and leaves children  at once  after the grace period, within the lease
 ====================================  =======  ==========================================
 
+A *stray* is a descendant of the command that has left the group but not the session, as GNU ``timeout`` does. On Linux,
+strays get the signals in the table too, and the group counts as empty only when they are gone.
+
 The watchdog exits when the group is empty or has been sent SIGKILL. It never blocks on the wrapper, and it keeps all
 signals but SIGCHLD blocked, so that a signal to every process of a service does not end it before the command.
 
@@ -61,6 +64,7 @@ class Message(StrEnum):
     NOT_STARTED = "not started"  # a signal has arrived, or the lease is about to end
     EXEC_FAILED = "exec failed"  # the errno
     SUSPENDED = "suspended"  # the number of the signal that has stopped the command
+    KILLED = "killed"  # the ids of the strays that have been sent SIGKILL
     ENDED = "ended"  # the command's exit status, or None if the watchdog has ended the command
 
 
@@ -98,6 +102,7 @@ class Watchdog:
         finally:
             if not is_empty:
                 signal_group(self._group, signal.SIGKILL)
+                self._channel.send(Message.KILLED, *kill_strays(self._group, os.getpid()))
         self._channel.send(Message.ENDED, None if self._is_aborted else self._status)
 
     @property
@@ -176,15 +181,18 @@ class Watchdog:
         if self._status is None and not self._is_aborted and (self._channel.is_closed or self._is_lease_ending):
             self._is_aborted = True
             self._terminate(group, self._expires_at)
-        with suppress(ChildProcessError):
+        has_children = True
+        try:
             while (child := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
                 if child[0] == group and os.WIFSTOPPED(child[1]):
                     self._channel.send(Message.SUSPENDED, os.WSTOPSIG(child[1]))
                 elif child[0] == group:
                     self._status = os.waitstatus_to_exitcode(child[1])
+        except ChildProcessError:
+            has_children = False  # Orphans are adopted, so no stray is left either.
         if self._status is None:
             return False
-        if not signal_group(group, 0):
+        if not signal_group(group, 0) and not (has_children and find_strays(group, os.getpid())):
             return True
         self._terminate(group, elapsed_s() + self._grace_s)
         return False
@@ -192,8 +200,11 @@ class Watchdog:
     def _terminate(self, group: int, kill_at: float) -> None:
         """Send SIGTERM unless it has been sent, and schedule SIGKILL. A renewal of the lease does not postpone it."""
         if self._kill_at == math.inf and elapsed_s() < self._expires_at:
-            signal_group(group, signal.SIGTERM)
-            signal_group(group, signal.SIGCONT)  # A stopped process could not clean up.
+            strays = find_strays(group, os.getpid())
+            for number in (signal.SIGTERM, signal.SIGCONT):  # A stopped process could not clean up.
+                signal_group(group, number)
+                for pid in strays:
+                    signal_process(pid, number)
         self._kill_at = min(self._kill_at, kill_at)
 
 
@@ -249,6 +260,55 @@ def signal_group(group: int, number: int) -> bool:
     except PermissionError:  # Its processes belong to another user.
         return True
     return True
+
+
+def signal_process(pid: int, number: int) -> bool:
+    """Send a signal to a process, or none if ``number`` is 0. Return whether it exists and may be signalled."""
+    try:
+        os.kill(pid, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def find_strays(group: int, ancestor: int, token: int | None = None) -> set[int]:
+    """Return the descendants of ``ancestor`` that are in this process's session but not in ``group``.
+
+    If ``ancestor`` may have unrelated descendants, pass the fencing token. The result is then limited to processes that
+    have the token in their environment, and their descendants. It is empty without a ``/proc`` of this PID namespace.
+    """
+    if f"\nNSpid:\t{os.getpid()}\n".encode() not in _read_proc("self", "status"):
+        return set()
+    children: dict[int, list[tuple[int, bool]]] = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208  (pathlib would enlarge the process)
+        if fields := _read_proc(name, "stat").rpartition(b") ")[2].split():
+            parent, its_group, session = map(int, fields[1:4])
+            children.setdefault(parent, []).append((int(name), its_group != group and session == os.getsid(0)))
+    marker = f"{TOKEN_VARIABLE}={token}".encode()
+    strays, pending = set(), [(ancestor, token is None)]
+    while pending:
+        parent, is_parent_related = pending.pop()
+        for pid, is_stray in children.pop(parent, []):
+            is_related = is_parent_related or marker in _read_proc(str(pid), "environ").split(b"\0")
+            pending.append((pid, is_related))
+            if is_related and is_stray:
+                strays.add(pid)
+    return strays
+
+
+def kill_strays(group: int, ancestor: int, token: int | None = None) -> set[int]:
+    """Send SIGKILL to the result of ``find_strays``, and to strays that are forked meanwhile. Return their ids."""
+    killed: set[int] = set()
+    while new := {pid for pid in find_strays(group, ancestor, token) - killed if signal_process(pid, signal.SIGKILL)}:
+        killed |= new
+    return killed
+
+
+def _read_proc(process: str, name: str) -> bytes:
+    """Return the content of a process's file in ``/proc``, or no bytes if the file cannot be read."""
+    with suppress(OSError), open(f"/proc/{process}/{name}", "rb") as file:  # noqa: PTH123
+        return file.read()
+    return b""
 
 
 def adopt_orphans() -> None:
