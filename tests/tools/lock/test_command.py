@@ -90,6 +90,13 @@ def test_command_inherits_only_the_callers_ignored_signals_and_no_descriptor_of_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("locale", "output"), [({"LANG": "C"}, "unset\n"), ({"LC_CTYPE": "C"}, "C\n")])
+def test_command_does_not_inherit_pythons_locale_coercion(wrappers, locale, output):
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("LC_")} | locale
+    assert wrappers.run("--", "sh", "-c", "echo ${LC_CTYPE-unset}", env=environment) == (0, output, "")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "mode", "code", "message"),
     [

@@ -32,6 +32,7 @@ from trioquorum.tools.lock.watchdog import (
     kill_strays,
     signal_group,
     signal_process,
+    undo_locale_coercion,
 )
 
 GRACE_FRACTION: Final = 0.2
@@ -213,6 +214,7 @@ class GuardedCommand:
 async def open_command(words: Sequence[str]) -> AsyncIterator[GuardedCommand]:
     """Start a watchdog for the command ``words``. It starts before the wait for the lock, to shorten the handover."""
     adopt_orphans()
+    undo_locale_coercion()
     ours, theirs = socket.socketpair()
     with ours, trio.open_signal_receiver(signal.SIGCHLD) as child_events:
         with theirs:

@@ -311,6 +311,15 @@ def _read_proc(process: str, name: str) -> bytes:
     return b""
 
 
+def undo_locale_coercion() -> None:
+    """Restore the ``LC_CTYPE`` that this process was started with, which Python overwrites in the C locale."""
+    with suppress(OSError), open("/proc/self/environ", "rb") as file:  # noqa: PTH123
+        initial = dict(entry.partition(b"=")[::2] for entry in file.read().split(b"\0"))
+        os.environb.pop(b"LC_CTYPE", None)
+        if b"LC_CTYPE" in initial:
+            os.environb[b"LC_CTYPE"] = initial[b"LC_CTYPE"]
+
+
 def adopt_orphans() -> None:
     """Become the parent of orphaned descendants. A zombie stays in its group, and not every init process reaps it."""
     _set_process_option(_PR_SET_CHILD_SUBREAPER, 1)
@@ -323,5 +332,6 @@ def _set_process_option(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
+    undo_locale_coercion()
     Watchdog(Channel(socket.socket(fileno=int(sys.argv[1])))).run()
     os._exit(0)  # The wrapper releases the lock sooner if the interpreter skips its shutdown.
