@@ -144,6 +144,13 @@ class Watched:
     def tab(self, name: str) -> None:
         self.page.click(f"#tab-{name}")
 
+    def show_end_of_recording(self) -> None:
+        """Wait until a recording has opened, check that its start is shown, and move the time slider to its end."""
+        expect(self.page.locator("#summary")).to_contain_text("Recording")
+        slider = self.page.locator("#scrub")
+        assert slider.input_value() == slider.get_attribute("min")
+        slider.press("End")
+
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningEnsemble]:

@@ -154,6 +154,7 @@ def test_simulation_recording_shows_crashes_and_partitions(opened: Watched, tmp_
         (6.0, 0, FaultInjected(fault="crash_all", what="every peer")),
     ]
     page.set_input_files("#recording", simulated(tmp_path / "story.rec", told))
+    opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is reachable")
     assert shown(opened) == ["unreachable"] * 3
     scrub(page, 2500)
@@ -244,6 +245,7 @@ def test_recording_with_unknown_frames_is_displayed(opened: Watched, tmp_path: P
     (tmp_path / "strange.rec").write_bytes(HEAD + b"".join(frames))
     page = opened.page
     page.set_input_files("#recording", tmp_path / "strange.rec")
+    opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: <b>bold</b>")
     opened.tab("events")
     expect(page.locator(".log tbody tr")).to_have_count(2)

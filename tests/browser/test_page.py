@@ -163,6 +163,7 @@ def test_timeline_scrubbing_and_recording_playback(opened: Watched, running: Run
         page.click("#save")
     download.value.save_as(tmp_path / "live.rec")
     page.set_input_files("#recording", tmp_path / "live.rec")
+    opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: live,")
     expect(page.locator("#controls")).to_be_hidden()
     look_back(old)
@@ -177,6 +178,7 @@ def test_simulation_recording_opens(opened: Watched, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "trioquorum", "simulate", "--seed", "7", "--record", str(tmp_path / "seven.rec")]
     subprocess.run(command, check=True, capture_output=True, timeout=120)
     page.set_input_files("#recording", tmp_path / "seven.rec")
+    opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: seed 7")
     opened.tab("election")
     expect(page.locator(".election-summary")).to_contain_text("was elected in round")
