@@ -350,5 +350,5 @@ def use_prometheus(machine, other, manual_lines):
 
 def metrics_in(expression):
     """Return the names of the metrics in a PromQL expression."""
-    bare = re.sub(r"\{.*?\}|\[.*?\]|\b(by|on) ?\(.*?\)|\b(and|or|unless|offset)\b", " ", expression)
+    bare = re.sub(r"\{.*?\}|\[.*?\]|\b(by|on|ignoring) ?\(.*?\)|\b(and|or|unless|offset)\b", " ", expression)
     return set(re.findall(r"\b[a-z_]\w*\b(?! *\()", bare))
