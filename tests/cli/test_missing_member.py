@@ -5,6 +5,8 @@ A report names that member and exits with 3. Any other command does its work, wh
 
 import json
 import re
+import subprocess
+import sys
 
 import pytest
 from typer.main import get_command
@@ -37,6 +39,8 @@ OTHERS = {
     "handover": [],
 }
 UNTIL_INTERRUPTED = {"watch", "follow", "prompt"}
+OWN_PROCESS = {"lock": ["/lock", "--", "true"]}
+"""`lock` reaps every child of its process, which would include the servers."""
 
 
 def run(*words):
@@ -54,7 +58,7 @@ def start(ensemble, *ids):
 def test_every_command_with_an_ensemble_option_is_covered():
     commands = get_command(app).commands
     contacting = {name for name, command in commands.items() if any("-E" in each.opts for each in command.params)}
-    assert contacting == REPORTS.keys() | OTHERS.keys() | UNTIL_INTERRUPTED
+    assert contacting == REPORTS.keys() | OTHERS.keys() | OWN_PROCESS.keys() | UNTIL_INTERRUPTED
 
 
 @pytest.mark.timeout(240)
@@ -84,6 +88,8 @@ def test_missing_member_is_named(fault, tmp_path):
             assert result.exit_code == 0, (name, result.output)
             if name == "create":
                 known["created"] = re.search(r"0x\w+", run("stat", "/a", *target).stdout)[0]
+        for name, words in OWN_PROCESS.items():
+            subprocess.run([sys.executable, "-m", "trioquorum", name, *target, *words], check=True, timeout=60)
         assert run("get", "/b", "-E", target[1]).stdout.strip() == "old"
 
 
