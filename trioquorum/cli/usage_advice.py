@@ -29,7 +29,7 @@ _COMMANDS: Final = {
     "bench benchmark": "run `python -m bench list` in a checkout",
     "test": "`trioquorum run -- COMMAND` runs your tests against a fresh server",
 }
-"""What to do instead, for the words by which other programs know a command."""
+"""Advice for the command names that other programs use."""
 
 _OPTIONS: Final = {
     "server servers host port zookeeper zk connect address url": (

@@ -11,7 +11,7 @@ SHARED_ADVICE: Final = {
     "restart": "call stop(id) or crash(id), and then start(id)",
     "isolate disconnect cut": "partition([id]) cuts a peer off, and heal() reconnects it",
 }
-"""What to call instead of the names that both classes lack."""
+"""Replacements for the names that both classes lack."""
 
 
 def refuse_mock_clock() -> None:

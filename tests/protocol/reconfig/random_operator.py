@@ -325,7 +325,7 @@ PROCEDURES = {
     RandomOperator.recover_lost_majority: 2,
     RandomOperator.recover_one_and_resync: 1,
 }
-"""The weight of each procedure. Those that seldom apply weigh more."""
+"""The weight of each procedure. Those that rarely apply weigh more."""
 EVENTS = (RandomOperator.restart_all, RandomOperator.former_server_returns)
 
 

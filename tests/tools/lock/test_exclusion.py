@@ -29,7 +29,7 @@ EVENTS = {
     "watchdog stopped, partition": (lambda it, relay, _: (signal_watchdog(it, signal.SIGSTOP), relay.silence()), 76),
     "SIGTERM to the watchdog, SIGKILL": (lambda it, *_: (signal_watchdog(it, signal.SIGTERM), it.kill()), -9),
 }
-"""What happens to the holder, and its exit code."""
+"""The faults of the holder, each with its exit code."""
 ONLY_NIGHTLY = ("SIGHUP", "SIGKILL", "SIGTERM to the watchdog, SIGKILL")
 
 
