@@ -23,13 +23,14 @@ def wildcard_addresses(port: int) -> list[Place]:
 def bind_available(
     places: Iterable[Place], *, backlog: int | None = BACKLOG, single: bool = False, may_overlap: bool = False
 ) -> list[socket.socket]:
-    """Return a non-blocking socket for each of ``places`` that this machine has. All sockets get the same port.
+    """Return a non-blocking socket for each of ``places`` that this machine has.
 
     The other addresses are skipped, because a name often resolves to more than the machine has: ``localhost`` is also
     ``::1`` where IPv6 is off. Any other error closes all sockets, so that no other program shares the port unnoticed.
 
     Args:
-        places: The socket addresses, in order of preference. Duplicates are ignored.
+        places: The socket addresses, in order of preference. Duplicates are ignored. All addresses with port 0 get the
+            same free port.
         backlog: The length of the accept queue. With ``None``, the caller must call ``listen``.
         single: Bind only the first available address. The address ``::`` then includes IPv4.
         may_overlap: See ``bind_listener``.
@@ -38,10 +39,11 @@ def bind_available(
         OSError: no address is available, or one is in use or not permitted.
     """
     sockets: list[socket.socket] = []
+    free_port = 0
     unavailable = OSError(errno.EADDRNOTAVAIL, "the host has no address")
     with ExitStack() as opened:
         for family, (ip, port, *scope) in dict.fromkeys(places):
-            address = (ip, sockets[0].getsockname()[1] if sockets else port, *scope)
+            address = (ip, port or free_port, *scope)
             try:
                 with ExitStack() as attempt:
                     sock = attempt.enter_context(socket.socket(family, socket.SOCK_STREAM))
@@ -58,6 +60,8 @@ def bind_available(
                 unavailable = error
                 continue
             sockets.append(sock)
+            if not port:
+                free_port = sock.getsockname()[1]
             if single:
                 break
         opened.pop_all()

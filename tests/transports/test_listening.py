@@ -9,6 +9,7 @@ from itertools import product
 import pytest
 import trio
 
+from tests.kit.launcher import free_ports
 from trioquorum.admin.port import AdminPort
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.server.addresses import bind_socket
@@ -97,3 +98,15 @@ async def test_address_in_use_is_not_skipped(open_port, addresses):
 @every_port
 async def test_name_that_cannot_be_encoded_does_not_resolve(open_port):
     assert (await failure(open_port, "ü" * 70)).errno == socket.EAI_NONAME
+
+
+@pytest.mark.parametrize("second_host", [LOCAL, "localhost"])
+async def test_each_address_of_a_peer_keeps_its_port(second_host):
+    first, second = free_ports(2)
+    address = Address.parse(f"tcp://{LOCAL}:{first}|{second_host}:{second}")
+    listener = await Transports()["tcp"].listen(address, frame_bytes_max=100)
+    try:
+        for port in (first, second):
+            await (await trio.open_tcp_stream(LOCAL, port)).aclose()
+    finally:
+        await listener.aclose()

@@ -115,7 +115,7 @@ class TcpTransport:
 
 
 async def listening_sockets(address: Address) -> list[socket.socket]:
-    """Return a listening socket for each local address of the host, on the same port; see ``TcpTransport.listen``."""
+    """Return a listening socket for each local address of the host; see ``TcpTransport.listen``."""
     await trio.lowlevel.checkpoint()
     return bind_available([found for place in address.places for found in await resolve_host(place.host, place.port)])
 
