@@ -112,7 +112,7 @@ async def test_copy_with_fewer_voters_does_not_dial_the_original(hosts, dialled,
     members.origin = await Origin.load(MemoryDisk(), 0, 0)
     members.origin.lists = (versioned(lines(*"abcde"), 0),)
     assert members.former
-    assert sorted(address.host for address in members.election_addresses().values()) == list(dialled)
+    assert sorted(address.host for address in members.addresses.election_addresses().values()) == list(dialled)
 
 
 class Site:

@@ -23,7 +23,7 @@ async def restart(file, *overrides, disk=None):
 
 
 def described(members):
-    return members.committed.text(), members.last_seen.text(), members.my_client_addresses()
+    return members.committed.text(), members.last_seen.text(), members.addresses.my_client_addresses()
 
 
 STARTS = {

@@ -15,7 +15,8 @@ from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked
 from trioquorum.limits import Limits
-from trioquorum.peer.members import Members, warn_if_loopback
+from trioquorum.peer.addresses import warn_if_loopback
+from trioquorum.peer.members import Members
 from trioquorum.server.client_ports import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -88,7 +89,7 @@ async def test_reconfiguration_moves_the_election_links(autojump_clock: MockCloc
     await members.activate(new, 1, None)
     assert audience.listens_at == Address("memory", "peer1", 9999)
     assert audience.dials == {sid: Address("memory", f"peer{sid}", 9999) for sid in (2, 3)}
-    assert audience.serves_at == members.my_client_addresses()
+    assert audience.serves_at == members.addresses.my_client_addresses()
 
 
 async def test_former_server_list_counts_until_a_leader_is_established(autojump_clock: MockClock) -> None:
@@ -138,7 +139,7 @@ async def test_client_addresses_follow_membership(client: str | None, secure: st
     config = ServerConfig(my_id=1, peers=(spec,), client_addresses=own, data_dir=folder, data_log_dir=folder)
     decided = QuorumConfig([Member(1, "memory://q", "memory://e", client, secure_client=secure)], 1)
     members = Members(config, await Membership.load(MemoryDisk(), decided), Events())
-    assert list(map(str, members.my_client_addresses())) == found
+    assert list(map(str, members.addresses.my_client_addresses())) == found
 
 
 @pytest.mark.parametrize(("listed", "found"), [("0.0.0.0", "written"), ("moved", "moved")])
@@ -149,8 +150,8 @@ async def test_wildcard_member_address_resolves_to_configured_host(listed: str, 
     config = ServerConfig(my_id=1, peers=tuple(specs), client_addresses=(), data_dir=folder, data_log_dir=folder)
     decided = QuorumConfig([Member(i, f"tcp://{listed}:7", f"tcp://{listed}:8") for i in (1, 2)], 1)
     members = Members(config, await Membership.load(MemoryDisk(), decided), Events())
-    assert members.election_addresses() == {2: Address("tcp", found, 8)}
-    assert members.quorum_address(2) == Address("tcp", found, 7)
+    assert members.addresses.election_addresses() == {2: Address("tcp", found, 8)}
+    assert members.addresses.quorum_address(2) == Address("tcp", found, 7)
 
 
 async def test_temporary_membership_files_are_removed_on_load() -> None:

@@ -69,7 +69,7 @@ class HandoverDriver:
             await self._replace(self._tree)
         if self._successor is None:
             raise RoleEnded("the leadership handover timed out")
-        self._context.members.designate(self._successor)
+        self._context.members.succession.designate(self._successor)
         raise RoleEnded(f"peer {self._successor} has taken over leadership")
 
     async def hand_over(self, to: int | None, *, leaves: bool, queried: bool = False) -> int:

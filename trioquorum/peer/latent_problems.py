@@ -36,11 +36,11 @@ class ProblemMonitor:
                 f"{members.committed.version:#x} outranks them; update the file, or change the membership with "
                 "`trioquorum members`"
             )
-        if plain_port := members.files.describe_plain_port(members.my_client_addresses()):
+        if plain_port := members.files.describe_plain_port(members.addresses.my_client_addresses()):
             yield plain_port
         if not self._mesh.is_listening:
-            yield f"cannot bind its election port {members.my_election_address()}"
-        for address in itertools.filterfalse(self._ports.is_bound, members.my_client_addresses()):
+            yield f"cannot bind its election port {members.addresses.my_election_address()}"
+        for address in itertools.filterfalse(self._ports.is_bound, members.addresses.my_client_addresses()):
             yield f"cannot bind its client port {address}"
         if self._blocked is not None:
             yield f"cannot bind its quorum port {self._blocked.address}: {self._blocked.reason}"
@@ -58,7 +58,7 @@ class ProblemMonitor:
 
     async def _probe_quorum_port(self) -> PortBlocked | None:
         """Bind the quorum port and close it again. A learner that connects meanwhile retries, as after a refusal."""
-        context, address = self._context, self._context.members.my_quorum_address()
+        context, address = self._context, self._context.members.addresses.my_quorum_address()
         if address is None:
             return None
         frame_max = context.config.limits.link_frame_bytes_max

@@ -37,8 +37,8 @@ async def announce_loading(config: ServerConfig, members: Members, env: Surround
     unlogged = Events()  # These links are replaced in a moment, and the real ones report any problem.
     mesh = ElectionMesh(
         config.my_id,
-        members.election_addresses(),
-        members.my_election_address(),
+        members.addresses.election_addresses(),
+        members.addresses.my_election_address(),
         peer_transports(config, env),
         config.limits,
         unlogged,

@@ -1,7 +1,7 @@
 """A peer's view of the ensemble's membership, and the propagation of changes to it (quorum-protocol §5.1, §19).
 
-``Members`` answers two questions for the rest of ``peer/``: who votes, and at which address is each peer. The answers
-come from several places, and it knows which one overrides which:
+``Members`` tells the rest of ``peer/`` who votes; ``peer/addresses.py`` derives each peer's address from that. The
+answer comes from several places, and it knows which one overrides which:
 
 - ``committed``: the configuration in force. Until a reconfiguration is committed it is what the operator wrote;
 - ``last_seen``: a newer one that was proposed and may already be committed. Until that is known both count;
@@ -19,20 +19,17 @@ Each change goes the same way: it is written to disk first (``storage/epochs.py`
 ``_propagate`` updates the election links, the election itself and the client ports. Last, the caller learns whether its
 role ends. In another order, a crash could leave a peer that has voted by a configuration that it does not remember.
 
-A role does not look at the result itself: ``zab/reconfig.py: outcome`` decides. If a leader is named, it is kept here
-for the next role, which then needs no election (``pop_next_leader``).
+A role does not look at the result itself: ``zab/reconfig.py: outcome`` decides. If a leader is named, ``Succession``
+keeps it for the next role, which then needs no election.
 """
 
-import math
 from contextlib import suppress
-from ipaddress import ip_address
 from typing import Final
 
-import msgspec
 import trio
 
 from trioquorum.config import ServerConfig
-from trioquorum.config.membership import check_shared_address, choose_membership, has_same_members, shares_no_address
+from trioquorum.config.membership import check_shared_address, choose_membership, has_same_members
 from trioquorum.errors import ConfigError, RoleEnded
 from trioquorum.events import (
     Events,
@@ -40,21 +37,20 @@ from trioquorum.events import (
     LogRateLimiter,
     MembershipChanged,
     MembershipProposed,
-    OwnNameIsLoopback,
 )
-from trioquorum.host_names import resolve_host
+from trioquorum.peer.addresses import PeerAddresses
 from trioquorum.peer.dynamic_file import ConfigFiles
 from trioquorum.peer.electing import ElectionDriver
+from trioquorum.peer.leadership import Succession
 from trioquorum.server.client_ports import ClientPorts
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.provenance import Origin
-from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.election import PeerState
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.membership import MembershipState, is_given_up, is_initial_version, outranks
-from trioquorum.zab.quorum import Member, QuorumConfig
+from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import Outcome, outcome, parse_config
 
 FORMER_POLL_S: Final = 5.0
@@ -78,17 +74,13 @@ class Members:
         self._listeners: tuple[ElectionDriver, ClientPorts] | None = None
         self._received: QuorumConfig | None = None
         self._config_received = trio.Event()
-        self._name: str | None = None
         self._initial: QuorumConfig | None = None  # the leader's list with an initial version, as ZooKeeper shows it
-        self._next_leader: int | None = None
         self._follows_unlisted = False  # an observer by its own list, but not in that of its leader
         self.origin: Origin | None = None
         """The ``origin`` file, with the server lists that wrote the history; set once the data is loaded."""
-        self.epoch_is_over = False
-        """True if the epoch that this peer accepted is known to have no leader any more."""
-        self.leader_listens_by = -math.inf
-        """The time until which a designated leader may keep its port closed."""
         self.files = ConfigFiles(config, events)
+        self.addresses = PeerAddresses(config, stored, lambda: self.former, self._propagate)
+        self.succession = Succession(config.tick_time_ms / 1000)
 
     async def reconcile_files(self) -> None:
         """At startup, adopt the proposal in the configuration files, and then bring all files up to date.
@@ -125,7 +117,7 @@ class Members:
         if not state.committed.version and self._initial is not None:
             # A pending reconfiguration counts only beside a dynamic file, whose name needs a version.
             state = state._replace(committed=state.committed.with_version(self._initial.version))
-        await self.files.update(state, self._client_addresses(state.committed))
+        await self.files.update(state, self.addresses.client_addresses_in(state.committed))
 
     @property
     def state(self) -> MembershipState:
@@ -247,69 +239,6 @@ class Members:
         """Return True if ``sid`` is a voter in the committed configuration or a former one."""
         return any(sid in config.voters for config in (self.committed, *self.former))
 
-    def _known_members(self) -> dict[int, Member]:
-        """Return the members of all configurations; the committed entry takes precedence, then the proposed one.
-
-        Servers removed from the operator's list may still lead until the remaining ones form a quorum without them.
-        A former list that shares no address with the current one is that of the ensemble this data was copied from.
-        """
-        known: dict[int, Member] = {}
-        former = (each for each in self.former if not shares_no_address(each, self.committed))
-        for config in (*former, self.last_seen, self.committed):
-            known |= config.members
-        return known
-
-    # Addresses
-
-    def election_addresses(self) -> dict[int, Address]:
-        """Return the election addresses of all other peers."""
-        members = self._known_members()
-        return {
-            sid: self._parse_named_address(sid, member.election)
-            for sid, member in members.items()
-            if sid != self._my_id
-        }
-
-    def my_election_address(self) -> Address:
-        """Return this peer's election listen address. A non-member uses the one in its configuration file."""
-        written = next(spec.election for spec in self._written.peers if spec.id == self._my_id)
-        member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
-        return written if member is None else _listen_address(written, Address.parse(member.election))
-
-    def my_quorum_address(self) -> Address | None:
-        """Return the address on which this peer accepts learners when leading, or None if it is not a member."""
-        written = next(spec.quorum for spec in self._written.peers if spec.id == self._my_id)
-        member = self.committed.members.get(self._my_id) or self.last_seen.members.get(self._my_id)
-        return None if member is None else _listen_address(written, Address.parse(member.quorum))
-
-    def _parse_named_address(self, sid: int, address: str) -> Address:
-        """Parse the ``address`` of ``sid``, replacing a wildcard host with the one from the configuration file."""
-        listed = Address.parse(address)
-        written = next((spec.quorum.host for spec in self._written.peers if spec.id == sid), listed.host)
-        return msgspec.structs.replace(listed, host=written) if listed.host in WILDCARD_HOSTS else listed
-
-    def my_client_addresses(self) -> tuple[Address, ...]:
-        """Return this peer's client addresses, from the dynamic configuration or else the configuration file."""
-        return self._client_addresses(self.committed)
-
-    def _client_addresses(self, committed: QuorumConfig) -> tuple[Address, ...]:
-        member = committed.members.get(self._my_id)
-        written = self._written.quorum_config().members.get(self._my_id)
-        decided = (None, None) if member is None else (member.client, member.secure_client)
-        mine = (None, None) if written is None else (written.client, written.secure_client)
-        found: list[Address] = []
-        for by_all, by_me, secure in zip(decided, mine, (False, True), strict=True):
-            if by_all is None or by_all == by_me:
-                found += [each for each in self._written.client_addresses if (each.scheme == "tls") == secure]
-            else:
-                found.append(Address.parse(by_all))
-        return tuple(found)
-
-    def quorum_address(self, sid: int) -> Address | None:
-        """Return the address at which learners reach ``sid`` when it leads, or None if it is not a member."""
-        member = self._known_members().get(sid)
-        return None if member is None else self._parse_named_address(sid, member.quorum)
-
     # Propagating changes
 
     def attach(self, elections: ElectionDriver, ports: ClientPorts) -> None:
@@ -320,11 +249,11 @@ class Members:
     def _propagate(self) -> None:
         assert self._listeners is not None
         elections, ports = self._listeners
-        elections.mesh.set_members(self.election_addresses())
-        elections.mesh.set_my_address(self.my_election_address())
+        elections.mesh.set_members(self.addresses.election_addresses())
+        elections.mesh.set_my_address(self.addresses.my_election_address())
         elections.set_configs(self.committed, self.last_seen, self.former)
-        ports.set_addresses(self.my_client_addresses())
-        self.files.warn_if_plain_port(self.my_client_addresses())
+        ports.set_addresses(self.addresses.my_client_addresses())
+        self.files.warn_if_plain_port(self.addresses.my_client_addresses())
 
     def write_config_znode(self, tree: DataTree) -> None:
         """Write the committed configuration to ``/zookeeper/config``, unless the znode already has it.
@@ -408,62 +337,8 @@ class Members:
         means = outcome(self._my_id, leader, old, config, designated)
         if self._follows_unlisted and self._my_id in config.observers:
             means = Outcome(ends_role=True, next_leader=designated)
-        self._next_leader = means.next_leader
+        self.succession.next_leader = means.next_leader
         return means.ends_role
-
-    def designate(self, leader: int, *, restores: bool = False) -> None:
-        """Record the successor named by a leader that ended its epoch, so that the next role needs no election.
-
-        A leader that ``restores`` succeeds itself, but first waits up to half a tick for its most distant learner.
-        """
-        self._next_leader = leader
-        self.leader_listens_by = trio.current_time() + (self._written.tick_time_ms / 1000 if restores else 0)
-        self.epoch_is_over = True
-
-    @property
-    def has_next_leader(self) -> bool:
-        """True if a designated leader makes the next election unnecessary."""
-        return self._next_leader is not None
-
-    def pop_next_leader(self) -> int | None:
-        """Return and clear the leader designated by a reconfiguration or a handover, if any."""
-        leader, self._next_leader = self._next_leader, None
-        return leader
-
-    # This peer's advertised host name
-
-    @property
-    def has_wildcard_host(self) -> bool:
-        """True if this peer's own entry in the server list has a wildcard host, which other peers cannot dial.
-
-        This is common in container configurations.
-        """
-        mine = self.committed.members.get(self._my_id)
-        return self.committed.version == 0 and mine is not None and Address.parse(mine.quorum).host in WILDCARD_HOSTS
-
-    def on_vote_address(self, text: str) -> None:
-        """Learn this peer's host name from the configuration attached to another peer's vote."""
-        try:
-            config = parse_config(text)
-        except ConfigError:
-            return
-        received = config.members.get(self._my_id)
-        if received is not None and Address.parse(received.quorum).host not in WILDCARD_HOSTS:
-            self._name = Address.parse(received.quorum).host
-
-    def adopt_name(self) -> None:
-        """Put the learned host name into this peer's entry. The listen address stays as configured."""
-        if self._name is None or not self.has_wildcard_host:
-            return
-        members = dict(self.committed.members)
-        mine = members[self._my_id]
-        quorum, election = (
-            str(msgspec.structs.replace(Address.parse(address), host=self._name))
-            for address in (mine.quorum, mine.election)
-        )
-        members[self._my_id] = msgspec.structs.replace(mine, quorum=quorum, election=election)
-        self._stored.correct(QuorumConfig(members.values()))
-        self._propagate()
 
     # Between roles
 
@@ -552,61 +427,7 @@ class Members:
             await self.activate(received, self._my_id, None)
 
 
-def _listen_address(written: Address, address: Address) -> Address:
-    """Return ``address`` as a listen address, with the wildcard host of ``written`` if it has one."""
-    if written.host not in WILDCARD_HOSTS:
-        return address
-    return msgspec.structs.replace(address, host=written.host, others=())
-
-
 def _membership_event(
     kind: type[MembershipProposed] | type[MembershipChanged], config: QuorumConfig
 ) -> MembershipProposed | MembershipChanged:
     return kind(version=config.version, voters=tuple(sorted(config.voters)), observers=tuple(sorted(config.observers)))
-
-
-# A common mistake
-#
-# Debian's ``/etc/hosts`` gives a machine's own name the address 127.0.1.1. A peer that is listed by that name listens
-# there: it can dial all others, and none of them can dial it.
-
-
-async def check_loopback_name(config: ServerConfig) -> OwnNameIsLoopback | None:
-    """Return a warning if this peer's host name resolves only to loopback while another server's does not."""
-    me = config.me
-    await trio.lowlevel.checkpoint()
-    if me is None or config.quorum_listen_on_all_ips:
-        return None
-    mine = me.quorum
-    if mine.scheme == "memory" or mine.host in LOOPBACK_HOSTS:
-        return None
-    here = await _ips(mine)
-    if not here or not all(ip_address(ip).is_loopback for ip in here):
-        return None
-    for other in config.peers:
-        if other.id != config.my_id and any(not ip_address(ip).is_loopback for ip in await _ips(other.quorum)):
-            return OwnNameIsLoopback(
-                host=mine.host,
-                address=", ".join(here),
-                reason="no other server can connect to it; correct /etc/hosts, or set quorum_listen_on_all_ips "
-                "(quorumListenOnAllIPs)",
-            )
-    return None
-
-
-async def warn_if_loopback(config: ServerConfig, events: Events) -> None:
-    """Emit the loopback warning, if it applies."""
-    found = await check_loopback_name(config)
-    if found is not None:
-        events.emit(found)
-
-
-async def _ips(address: Address) -> list[str]:
-    found: list[str] = []
-    await trio.lowlevel.checkpoint()
-    for place in address.places:
-        try:
-            found += [str(name[0]).partition("%")[0] for _, name in await resolve_host(place.host, place.port)]
-        except (OSError, UnicodeError):
-            await trio.lowlevel.checkpoint()
-    return list(dict.fromkeys(found))
