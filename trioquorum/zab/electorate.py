@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from trioquorum.wire.election import PeerState
+from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.quorum import QuorumConfig
 
 
@@ -17,7 +18,7 @@ class Electorate:
     def __init__(
         self, my_id: int, committed: QuorumConfig, last_seen: QuorumConfig | None, former: Sequence[QuorumConfig]
     ) -> None:
-        pending = [last_seen] if last_seen is not None and last_seen.version > committed.version else []
+        pending = [last_seen] if last_seen is not None and MembershipState(committed, last_seen).pending else []
         self._my_id = my_id
         self.committed = committed
         self.former_configs = tuple(former)
