@@ -42,8 +42,8 @@ def _zxid(text: str) -> int:
 
 def _check_filter(files: list[Path], first: int | None, last: int | None, path: str | None) -> None:
     """Refuse a filter that can only be a mistake, and would silently match everything or nothing."""
-    from trioquorum.offline.moments import hexadecimal_hint
     from trioquorum.tree.paths import validate_path
+    from trioquorum.wire.zxid import hexadecimal_hint
 
     if path is not None and not validate_path(path.rstrip("/") or path):
         raise ConfigError(f"{path!r} is not a znode path; expected a value like /app/name")

@@ -97,11 +97,6 @@ def parse_zxid(text: str) -> int:
     raise ConfigError(f"{text[:_TEXT_CHARS_MAX]!r} is not a zxid; expected a value like 0x100000001")
 
 
-def hexadecimal_hint(zxid: int) -> str:
-    """Return the end of an error message for a zxid that was probably copied from a file name, without ``0x``."""
-    return f"; if {zxid} was meant as hexadecimal, write 0x{zxid}" if zxid >= 10**8 and not zxid_epoch(zxid) else ""
-
-
 def format_time(time_ms: int | None, *, local: bool = False) -> str:
     """Format a time in UTC, to the millisecond. With ``local``, add this machine's time if its zone differs."""
     if not time_ms:

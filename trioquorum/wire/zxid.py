@@ -30,3 +30,8 @@ def epoch_start_zxid(epoch: int) -> int:
 def hexadecimal(number: int) -> str:
     """Format a zxid or session id as ZooKeeper does."""
     return f"{number & 0xFFFFFFFFFFFFFFFF:#x}"
+
+
+def hexadecimal_hint(zxid: int) -> str:
+    """Return the end of an error message for a zxid that was probably copied from a file name, without ``0x``."""
+    return f"; if {zxid} was meant as hexadecimal, write 0x{zxid}" if zxid >= 10**8 and not zxid_epoch(zxid) else ""
