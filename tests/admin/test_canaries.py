@@ -36,7 +36,7 @@ from trioquorum.config.secret import Secret, secret_fields
 from trioquorum.config.security import LinkSettings
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS, load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.offline.known_clients import KnownClients
+from trioquorum.past.known_clients import KnownClients
 from trioquorum.tree.acl import digest_id
 
 TABLES = {

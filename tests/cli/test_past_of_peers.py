@@ -6,7 +6,7 @@ from typer.testing import CliRunner
 from tests.admin.servers import Administered
 from tests.kit.launcher import wait_until
 from trioquorum.cli import app
-from trioquorum.offline.moments import format_time
+from trioquorum.past.moments import format_time
 from trioquorum.process.clocks import wall_clock_ms
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]

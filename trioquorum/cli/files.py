@@ -32,7 +32,7 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, one object per
 
 
 def _zxid(text: str) -> int:
-    from trioquorum.offline.moments import parse_zxid
+    from trioquorum.past.moments import parse_zxid
 
     try:
         return parse_zxid(text)

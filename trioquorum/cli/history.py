@@ -10,9 +10,9 @@ from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import PastSource, reporting_history_errors, resolve_moment, warn
 from trioquorum.cli.shared import WHEN, counted, print_json
 from trioquorum.errors import ConfigError
-from trioquorum.offline.history import COUNT, HistoryQuery
 from trioquorum.offline.json_format import Json
-from trioquorum.offline.moments import format_time
+from trioquorum.past.history import COUNT, HistoryQuery
+from trioquorum.past.moments import format_time
 from trioquorum.process.printable import printable
 
 INDENT: Final = "    "

@@ -1,6 +1,6 @@
 """Where the past comes from, and the ``--at`` option of ``get``, ``ls``, ``stat`` and ``tree``.
 
-The source is a data directory (``offline/history.py``) or the admin ports of running peers
+The source is a data directory (``past/history.py``) or the admin ports of running peers
 (``tools/monitor/admin_client.py``). Each source proves that its result is committed and complete. ``PastSource`` can
 also prove that the source belongs to the same ensemble as a client's session.
 """
@@ -27,12 +27,12 @@ from trioquorum.client.connector import SESSION_TIMEOUT_MS
 from trioquorum.client.walk import call_for_each
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import Code, ConfigError, ConnectFailed, RequestFailed
-from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import Json
-from trioquorum.offline.known_clients import CLIENTS_FILE, KnownClients
-from trioquorum.offline.log_cursor import Files
-from trioquorum.offline.moments import format_time, local_offset, parse_moment
-from trioquorum.offline.witnesses import find_session, find_witnesses
+from trioquorum.past.history import HistoryQuery, answer
+from trioquorum.past.known_clients import CLIENTS_FILE, KnownClients
+from trioquorum.past.log_cursor import Files
+from trioquorum.past.moments import format_time, local_offset, parse_moment
+from trioquorum.past.witnesses import find_session, find_witnesses
 from trioquorum.portable import shell_quote
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.printable import printable

@@ -26,8 +26,8 @@ from trioquorum.cli.past import warn
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.offline.history import describe_difference
 from trioquorum.offline.json_format import Json, describe_acl
+from trioquorum.past.history import describe_difference
 from trioquorum.process.printable import printable
 
 LISTED_MAX: Final = 100

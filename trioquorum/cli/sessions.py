@@ -9,7 +9,7 @@ from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.shared import DEGRADED, print_json, reporting_errors
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.cli.znodes import ClientExit
-from trioquorum.offline.moments import format_time
+from trioquorum.past.moments import format_time
 from trioquorum.process.printable import printable
 
 if TYPE_CHECKING:

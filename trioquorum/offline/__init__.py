@@ -1,1 +1,1 @@
-"""Tools that read a data directory without a server: dump, verify, compare, truncate and replay its files."""
+"""Tools that read a data directory without a server: dump, verify, compare and truncate its files."""

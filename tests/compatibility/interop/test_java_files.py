@@ -29,7 +29,7 @@ from tests.storage.kit import seen_tree
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import StorageError
-from trioquorum.offline.replay import Change, Files, Replay, Subtree
+from trioquorum.past.replay import Change, Files, Replay, Subtree
 from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.data_tree import DataTree

@@ -17,7 +17,7 @@ import trio
 
 from trioquorum.admin.signature import SASL_HEADER, sign
 from trioquorum.errors import DOES_NOT_LEAD, ConfigError, ConnectFailed
-from trioquorum.offline.timeline import HistoryUnavailable
+from trioquorum.past.timeline import HistoryUnavailable
 from trioquorum.process.clocks import wall_clock_ms
 
 TOKEN_ADVICE: Final = "check --admin-token-file"

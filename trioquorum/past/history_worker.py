@@ -1,4 +1,4 @@
-"""The worker process that reads logs on behalf of a server: ``python -m trioquorum.offline.history_worker``.
+"""The worker process that reads logs on behalf of a server: ``python -m trioquorum.past.history_worker``.
 
 The first line of standard input is the job, as JSON. Each line of standard output is a znode path, a tab and a JSON
 object, so that the server can filter lines without parsing them. An object without a path ends the response or carries
@@ -18,11 +18,11 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import Json
-from trioquorum.offline.known_clients import KnownClients
-from trioquorum.offline.log_cursor import Files
-from trioquorum.offline.timeline import HistoryUnavailable
+from trioquorum.past.history import HistoryQuery, answer
+from trioquorum.past.known_clients import KnownClients
+from trioquorum.past.log_cursor import Files
+from trioquorum.past.timeline import HistoryUnavailable
 from trioquorum.portable import limit_data_bytes, lower_priority, private_bytes
 from trioquorum.process.printable import json_line
 

@@ -8,7 +8,7 @@ A snapshot gives the tree at its zxid, and replaying the log gives any later sta
   from ``exact_from`` on. Before that, a znode's previous value is reported only if its version numbers confirm it. This
   also makes a snapshot usable that is newer than the start of the oldest log.
 
-``offline/timeline.py`` says which records are committed and where the log has gaps. Uncommitted records are never
+``past/timeline.py`` says which records are committed and where the log has gaps. Uncommitted records are never
 applied. Across a gap, the next snapshot shows the net changes, and ``gaps`` and ``notes`` say what is missing. A server
 may be running: files that disappear and partly written records are not errors.
 """
@@ -25,10 +25,10 @@ import trio
 
 from trioquorum.errors import CorruptSnapshot, PeerProtocolError
 from trioquorum.offline.json_format import is_below, txn_type_name
-from trioquorum.offline.log_cursor import Files, HistoryStart, LogCursor, time_of, written_ms
-from trioquorum.offline.moments import ZXID_MAX, format_time
 from trioquorum.offline.snapshots import read_decompressed
-from trioquorum.offline.timeline import Gap, HistoryUnavailable, Timeline
+from trioquorum.past.log_cursor import Files, HistoryStart, LogCursor, time_of, written_ms
+from trioquorum.past.moments import ZXID_MAX, format_time
+from trioquorum.past.timeline import Gap, HistoryUnavailable, Timeline
 from trioquorum.storage.log_format import follows
 from trioquorum.storage.snapshot_files import name_mismatch
 from trioquorum.storage.snapshot_format import SnapshotParser

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from trioquorum.offline.json_format import Json, is_below
-from trioquorum.offline.replay import Change
+from trioquorum.past.replay import Change
 from trioquorum.tree.node import is_ttl
 from trioquorum.tree.paths import parent_of
 from trioquorum.wire.records import CONTAINER_OWNER

@@ -14,7 +14,7 @@ from tests.protocol.recovery.disks import (
 )
 from tests.storage.kit import IMAGES
 from trioquorum.offline.logs import truncate
-from trioquorum.offline.moments import format_time
+from trioquorum.past.moments import format_time
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 from trioquorum.zab.gaps import GAPS_MAX

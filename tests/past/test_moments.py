@@ -8,7 +8,7 @@ import pytest
 
 from trioquorum.cli.past import resolve_moment
 from trioquorum.errors import ConfigError
-from trioquorum.offline.moments import format_time, parse_moment
+from trioquorum.past.moments import format_time, parse_moment
 
 
 def ms(text):

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import trio
 
-from tests.offline.histories import RandomHistory, shown
+from tests.past.histories import RandomHistory, shown
 from tests.storage.kit import create, seen_tree, set_data
-from trioquorum.offline.replay import Change, Files, Replay, Subtree
-from trioquorum.offline.timeline import HistoryUnavailable
+from trioquorum.past.replay import Change, Files, Replay, Subtree
+from trioquorum.past.timeline import HistoryUnavailable
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.apply import apply_txn

@@ -8,10 +8,10 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from tests.offline.histories import RandomHistory, shown
+from tests.past.histories import RandomHistory, shown
 from tests.storage.kit import IMAGES
 from trioquorum.cli import app
-from trioquorum.offline.replay import Change, Files, Replay, Subtree
+from trioquorum.past.replay import Change, Files, Replay, Subtree
 
 TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
 

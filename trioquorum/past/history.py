@@ -1,7 +1,7 @@
 """Runs history queries on one server's files, and returns JSON objects: the changes to a subtree, or its past state.
 
-``answer`` replays the files with ``offline/replay.py``. ``cli/history.py`` calls it for a data directory, and
-``offline/history_worker.py`` for an admin port.
+``answer`` replays the files with ``past/replay.py``. ``cli/history.py`` calls it for a data directory, and
+``past/history_worker.py`` for an admin port.
 """
 
 import difflib
@@ -15,12 +15,12 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConfigError
-from trioquorum.offline.bursts import Burst, BurstFinder
 from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_kind, describe_node, mask_acls
-from trioquorum.offline.log_cursor import Files, HistoryStart, time_of, zxid_at
-from trioquorum.offline.moments import ZXID_MAX, Moment, format_time, parse_moment
-from trioquorum.offline.replay import Change, Replay, Subtree, Version
-from trioquorum.offline.timeline import HistoryUnavailable, Timeline
+from trioquorum.past.bursts import Burst, BurstFinder
+from trioquorum.past.log_cursor import Files, HistoryStart, time_of, zxid_at
+from trioquorum.past.moments import ZXID_MAX, Moment, format_time, parse_moment
+from trioquorum.past.replay import Change, Replay, Subtree, Version
+from trioquorum.past.timeline import HistoryUnavailable, Timeline
 from trioquorum.tree.acl import AclList, Identity, allowed
 from trioquorum.tree.paths import validate_path
 from trioquorum.wire.records import Perm

@@ -22,8 +22,8 @@ import msgspec
 
 from trioquorum.errors import ConfigError, PeerProtocolError
 from trioquorum.offline.folders import Overlay
-from trioquorum.offline.log_cursor import Files, HistoryStart, LogCursor, time_of
-from trioquorum.offline.moments import ZXID_MAX, format_time
+from trioquorum.past.log_cursor import Files, HistoryStart, LogCursor, time_of
+from trioquorum.past.moments import ZXID_MAX, format_time
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.provenance import Origin
 from trioquorum.storage.txn_log import Record

@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from tests.kit.samples import sample
-from tests.offline.histories import RandomWrites
+from tests.past.histories import RandomWrites
 from tests.storage.kit import load
-from trioquorum.offline.history import HistoryQuery, answer
 from trioquorum.offline.json_format import describe_node, is_below
-from trioquorum.offline.log_cursor import Files
-from trioquorum.offline.moments import format_time
-from trioquorum.offline.timeline import HistoryUnavailable
+from trioquorum.past.history import HistoryQuery, answer
+from trioquorum.past.log_cursor import Files
+from trioquorum.past.moments import format_time
+from trioquorum.past.timeline import HistoryUnavailable
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.tree.apply import apply_txn
