@@ -300,8 +300,13 @@ class RandomOperator:
         return bool(stopped)
 
     def _poses_as_member(self, machine):
-        """A server with a member's id and the members' list cannot be told from that member. replace.md forbids it."""
-        return machine.config.my_id in self.fleet.members and machine.configs[0].members == self.fleet.listed.members
+        """A server with a member's id and the members' list cannot be told from that member. replace.md forbids it.
+
+        It may have that list on its disk, or learn it from another former server.
+        """
+        sources = [machine, *(it for it in self.fleet.former if it.running)]
+        has_list = any(it.configs[0].members == self.fleet.listed.members for it in sources)
+        return machine.config.my_id in self.fleet.members and has_list
 
     async def _stop_id_thieves(self):
         """Follow the runbook's advice for ``id_claimed_twice``. Other former servers stay up."""
