@@ -95,7 +95,7 @@ def lint(night: Night) -> Iterator[Step]:
 
 
 def newest(night: Night) -> Iterator[Step]:
-    """The quick and slow tests on the newest Python. CI runs a third of the quick ones there."""
+    """The quick and slow tests on the newest Python. CI runs a third of them there."""
     for number in night.slices(4):
         options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
         yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
@@ -135,6 +135,11 @@ def ageing(night: Night) -> Iterator[Step]:
     yield Step("simulated", f"{command} -m 'nightly and not realtime'")
 
 
+def bench(night: Night) -> Iterator[Step]:
+    """The tests of the benchmark tools, of which CI runs only one. They run every night."""
+    yield Step("tools", f"{PYTEST} --randomly-seed={night.seed} tests/project/bench", realtime=True)
+
+
 def containers(night: Night) -> Iterator[Step]:
     """The shipped deployments. A slice builds the images and runs one deployment."""
     deployments = ("compose", "programs api-server", "compose-app", "programs kubelet", "systemd")
@@ -153,6 +158,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "containers": containers,
     "soak": soak,
     "ageing": ageing,
+    "bench": bench,
     "zookeeper-3.10": zookeeper_3_10,
     "newest": newest,
 }

@@ -45,6 +45,13 @@ def test_every_slice_file_and_stage_is_covered(nights):
     assert {str(file.relative_to(ROOT)) for file in generators} <= set(linted)
 
 
+def test_benchmark_tools_are_tested_in_full_every_night():
+    for night in ROTATION:
+        (command,) = commands("bench", night)
+        assert command.endswith(" tests/project/bench")
+        assert not re.search("--slice| -m | -k ", command)
+
+
 def test_upstream_slices_partition_the_classes():
     slices = [select_slice(f"{number}/{DAYS}") for number in range(1, DAYS + 1)]
     assert sorted(name for each in slices for name in each) == sorted(CLASSES)
