@@ -6,6 +6,8 @@ and ASYNC300. The rules that demand a checkpoint in every coroutine (ASYNC910 to
 tasks interleave, so it should be there for a reason.
 
 ``# noqa: ASYNC102`` on a line suppresses that rule there.
+
+A file that has passed is not checked again until its text, this script, flake8-async or Python changes.
 """
 
 import argparse
@@ -13,6 +15,8 @@ import ast
 import re
 import sys
 from fnmatch import fnmatch
+from hashlib import sha256
+from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
@@ -46,10 +50,26 @@ IGNORED: Final = {
     "tests/client/cancelling.py": {"ASYNC103"},
 }
 
+PASSED: Final = Path(__file__).resolve().parents[2] / "build/lint-async"
+"""The cache: an empty file for each source that has passed, named after a hash of the source and the tools."""
 
-def lint(file: str) -> list[str]:
-    """Return the violations in a file, one line each."""
+TOOLS: Final = (sys.version, version("flake8-async"), Path(__file__).read_text(encoding="utf-8"))
+
+
+def lint_cached(file: str) -> list[str]:
+    """Return the violations in a file, one line each, and record a file that has none."""
     source = Path(file).read_text(encoding="utf-8")
+    entry = PASSED / sha256(repr((TOOLS, file, source)).encode()).hexdigest()
+    if entry.exists():
+        return []
+    if not (violations := lint(file, source)):
+        PASSED.mkdir(parents=True, exist_ok=True)
+        entry.touch()
+    return violations
+
+
+def lint(file: str, source: str) -> list[str]:
+    """Return the violations in ``source``, the text of ``file``, one line each."""
     lines = source.split("\n")
     ignored = {code for pattern, codes in IGNORED.items() if fnmatch(file, pattern) for code in codes}
     return [
@@ -66,7 +86,7 @@ def main() -> int:
     Plugin.add_options(parser)
     options = parser.parse_args([*RULES, *sys.argv[1:]])
     Plugin.parse_options(options)
-    violations = [violation for file in options.files for violation in lint(file)]
+    violations = [violation for file in options.files for violation in lint_cached(file)]
     for violation in violations:
         print(violation)
     return 1 if violations else 0
