@@ -1,4 +1,4 @@
-"""Updates the snapshot of the public interface: ``.venv/bin/python ops/ci/interface.py``.
+"""Updates the snapshot of the public interface. ``ops/generate`` runs this script.
 
 The snapshot has one line for each Python name, command, option, exit code, fixture, route, configuration key, event and
 metric. A line is ``KIND NAME``, followed by `` :: DETAIL`` if there is more to preserve than the name. Additions are

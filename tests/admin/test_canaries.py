@@ -156,6 +156,7 @@ def write_zoo_cfg(directory, ports):
     return directory / "zoo.cfg"
 
 
+@pytest.mark.completeness
 def test_every_setting_that_sounds_like_a_secret_is_one():
     for kind in (*TABLES.values(), AdminSettings, LinkSettings):
         for field in msgspec.structs.fields(kind):

@@ -106,6 +106,7 @@ async def test_servers_report_exactly_the_declared_metrics(autojump_clock):
     }
 
 
+@pytest.mark.completeness
 def test_every_event_metric_is_updated_by_some_event():
     """These metrics are reported as zero from the start, so their presence does not show that anything counts them."""
     metrics = Metrics(lambda: 0.0)

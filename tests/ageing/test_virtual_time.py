@@ -230,6 +230,7 @@ async def open_ageing_cluster():
         await system.deployment.stop(system.members)
 
 
+@pytest.mark.completeness
 def test_every_recipe_is_used():
     assert set(USES) == find_recipe_names()
 

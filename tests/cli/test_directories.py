@@ -116,6 +116,7 @@ def test_a_log_directory_does_not_count_as_a_server(build):
     assert str(inspect_directory(Path("d"))) == "d holds the data of 1 server, in d/data"
 
 
+@pytest.mark.completeness
 def test_table_has_every_command_that_takes_a_data_directory():
     commands = get_command(app).commands
     taking = {name for name, it in commands.items() if {"data_dir", "data_dirs"} & {each.name for each in it.params}}

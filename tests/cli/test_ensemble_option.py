@@ -62,6 +62,7 @@ def server(tmp_path_factory):
             process.terminate()
 
 
+@pytest.mark.completeness
 def test_every_command_is_in_one_help_section_and_takes_the_same_option():
     assert sorted(name for names in SECTIONS.values() for name in names) == sorted(COMMANDS)
     for name in COMMANDS.keys() - LOCAL:

@@ -55,6 +55,7 @@ def start(ensemble, *ids):
     return {peer: f"http://127.0.0.1:{port}" for peer, port in zip(ids, ports, strict=False)}
 
 
+@pytest.mark.completeness
 def test_every_command_with_an_ensemble_option_is_covered():
     commands = get_command(app).commands
     contacting = {name for name, command in commands.items() if any("-E" in each.opts for each in command.params)}

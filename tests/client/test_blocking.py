@@ -38,10 +38,12 @@ def public(kind):
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
+@pytest.mark.completeness
 def test_blocking_client_mirrors_async_api():
     assert public(async_client.Client) - public(blocking.Client) == TASKS_ONLY
 
 
+@pytest.mark.completeness
 @pytest.mark.parametrize(
     "name", [name for name, kind in vars(recipes).items() if inspect.isclass(kind) and hasattr(blocking, name)]
 )
@@ -53,6 +55,7 @@ def test_recipe_signatures_match_async_api(name):
             assert list(inspect.signature(getattr(ours, call)).parameters) == expected, call
 
 
+@pytest.mark.completeness
 def test_every_recipe_has_blocking_version():
     values = {"Node", "Place", "Contender"}
     assert {name for name, kind in vars(recipes).items() if inspect.isclass(kind)} - values <= public(blocking)

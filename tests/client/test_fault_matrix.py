@@ -5,7 +5,9 @@ of them, and this process injects the fault and judges their common log. Lost re
 on one complete use of each recipe, and judged by the server's tree.
 """
 
+import inspect
 import json
+import re
 import signal
 import socket
 import subprocess
@@ -19,6 +21,7 @@ from itertools import count, pairwise
 
 import pytest
 
+from tests.ageing.workload import find_recipe_names
 from tests.client import cells
 from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
 from tests.kit.launcher import wait_until
@@ -239,6 +242,12 @@ def judge_shared(scenario, outcome, path):
         assert events[1]["at"] > scenario.released_at
     elif name == "members":
         assert seen["present"]
+
+
+@pytest.mark.completeness
+def test_every_recipe_has_a_cell():
+    constructed = re.findall(r"\br\.([A-Z]\w+)\(", inspect.getsource(cells))
+    assert {*constructed, *CACHES} == find_recipe_names(), "use the new recipe in tests/client/cells.py"
 
 
 @pytest.mark.slow

@@ -262,6 +262,7 @@ def test_out_of_range_and_alternative_values_are_normalized(tmp_path: Path, line
     assert len(warnings) == warned
 
 
+@pytest.mark.completeness
 def test_every_boolean_and_integer_key_has_parse_rule() -> None:
     assert [key for key, each in KEYS.items() if each.parse in (parse_bool, integer) and not each.reading] == []
     assert KEYS.keys() - KNOWN_KEYS == set()

@@ -309,6 +309,7 @@ def test_unsupported_security_key_is_rejected(load: Load, line: str) -> None:
     assert load(f"{name}=false")[1] == []
 
 
+@pytest.mark.completeness
 def test_each_key_has_exactly_one_category() -> None:
     names = [
         *(key for key, each in KEYS.items() if each.setting),
@@ -378,6 +379,7 @@ FIELDS = [
 ]
 
 
+@pytest.mark.completeness
 @pytest.mark.parametrize(("table", "name", "value"), FIELDS)
 def test_every_setting_is_configurable_in_both_formats(
     load: Load, tmp_path: Path, table: str, name: str, value: object
@@ -420,6 +422,7 @@ def test_snapshot_compression_must_be_known_and_installed(load: Load, monkeypatc
         load(f"{line}=snappy")
 
 
+@pytest.mark.completeness
 def test_every_key_maps_to_existing_setting() -> None:
     limits = {f"limits.{name}" for name in Limits.__struct_fields__}
     throttles = {f"throttles.{name}" for name in Throttles.__struct_fields__}

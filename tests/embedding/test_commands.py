@@ -65,6 +65,7 @@ def places(tmp_path_factory):
         yield {"top": top, "data": top / "data", "at": f"-E {me}", "login": login, "loopback": instance.hosts}
 
 
+@pytest.mark.completeness
 def test_every_command_is_tried():
     tried = (
         {line.split()[0] for line in WORKS | ADVISES} | NEED_STOPPED_INSTANCES | TAKE_NO_CLUSTER | {"follow", "lock"}

@@ -240,6 +240,7 @@ def cell(scheme, tmp_path, caplog, monkeypatch):
     os.umask(before)
 
 
+@pytest.mark.completeness
 def test_every_setting_and_entry_point_is_covered():
     classified = [*PROTECTIONS, *" ".join(OTHER_SETTINGS.values()).split()]
     assert sorted(classified) == sorted([*Settings.__struct_fields__, *TABLES, "file permissions"])

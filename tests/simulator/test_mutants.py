@@ -48,6 +48,7 @@ def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert any(rule in report.failure.what for rule in mutant.found), report.failure
 
 
+@pytest.mark.completeness
 @interpreted_only
 @pytest.mark.parametrize("mutant", MUTANTS, ids=NAMES)
 def test_patch_still_applies(mutant: Mutant) -> None:

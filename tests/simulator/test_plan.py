@@ -115,6 +115,7 @@ def test_unconditional_failure_shrinks_to_empty_plan() -> None:
 # What seeds configure, and the folders and files that simulated servers have by it.
 
 
+@pytest.mark.completeness
 def test_every_option_exists_and_is_sampled() -> None:
     drawn = [options.draw_options(seed) for seed in range(200)]
     assert {name for each in drawn for name in each.limits} == set(options.LIMITS) <= set(Limits.__struct_fields__)

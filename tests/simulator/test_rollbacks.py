@@ -54,6 +54,7 @@ REMOVALS = [
 ]
 
 
+@pytest.mark.completeness
 @interpreted_only
 @pytest.mark.parametrize("remove", [remove for remove, _, _ in REMOVALS])
 def test_patch_still_applies(remove):

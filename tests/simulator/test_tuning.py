@@ -28,6 +28,7 @@ def plans():
     return [Choice().plan(seed) for seed in range(1000)]
 
 
+@pytest.mark.completeness
 def test_every_setting_is_drawn_or_listed_with_a_reason(plans):
     defaults = {
         name: value for kind in (Settings, Limits, Throttles) for name, value in msgspec.structs.asdict(kind()).items()

@@ -211,6 +211,7 @@ def payload_of(vector: Vector) -> bytes:
     return vector.data[before : len(vector.data) - behind]
 
 
+@pytest.mark.completeness
 def test_every_vector_kind_is_covered_or_exempted() -> None:
     kinds = {vector.kind for vector in VECTORS}
     assert len(kinds) + len(NOT_COVERED) == 198
@@ -273,6 +274,7 @@ def test_frame_is_emitted_only_after_last_byte(vector: Vector) -> None:
     assert splitter.pending == b""
 
 
+@pytest.mark.completeness
 def test_vectors_cover_every_opcode() -> None:
     asked = {payload[7] for payload in map(payload_of, VECTORS) if len(payload) >= 8}
     assert asked >= {op for op in Op if 0 < op < 128}

@@ -40,6 +40,7 @@ def instances(cls: type[Record]) -> st.SearchStrategy[Record]:
     return st.builds(cls, **{name: values(hints[name]) for name in cls.__struct_fields__})
 
 
+@pytest.mark.completeness
 def test_all_records_are_tested() -> None:
     assert len(RECORDS) > 45
 

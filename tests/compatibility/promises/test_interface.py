@@ -8,10 +8,11 @@ import pytest
 interface = runpy.run_path(str(Path(__file__).parents[3] / "ops/ci/interface.py"))
 
 
+@pytest.mark.completeness
 def test_interface_matches_the_snapshot():
     pinned, current = interface["SNAPSHOT"].read_text("utf-8").splitlines(), interface["current"]()
     assert interface["breaks"](pinned, current) == []
-    assert sorted(set(current) - set(pinned)) == [], "run .venv/bin/python ops/ci/interface.py"
+    assert sorted(set(current) - set(pinned)) == [], "run ops/generate"
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import pytest
 from ops.docgen import configuration
 
 
+@pytest.mark.completeness
 @pytest.mark.parametrize("table", configuration.TABLES)
 def test_every_key_is_documented(table: str) -> None:
     kind, _ = configuration.TABLES[table]

@@ -69,6 +69,7 @@ def test_documented_command_exists(page: str, words: list[str]) -> None:
         assert words[0] in OF_OTHERS, f"{page} shows {words[0]}, which nothing here checks"
 
 
+@pytest.mark.completeness
 def test_every_command_and_option_has_help() -> None:
     assert set(COMMANDS) >= {"serve", "ensemble", "status"}
     for name, command in COMMANDS.items():
@@ -94,6 +95,7 @@ def test_documented_programs_use_existing_api(page: str) -> None:
                 assert "KazooClient" not in block or hasattr(KazooClient, node.attr), node.attr
 
 
+@pytest.mark.completeness
 def test_runbook_lists_every_exit_code() -> None:
     listed = re.findall(r"^\| (\d+) \|", (ROOT / "ops/runbook.md").read_text(), re.MULTILINE)
     assert [int(code) for code in listed] == sorted(Exit)
@@ -133,6 +135,7 @@ def test_referenced_files_and_methods_exist(page: str) -> None:
             assert any(f"class {owner}" in it and f"def {method}(" in it for it in sources), (owner, method)
 
 
+@pytest.mark.completeness
 def test_terminal_page_lists_every_exit_code() -> None:
     listed = re.findall(r"^\| (\d+) \|", read("ops/docs/terminal.md"), re.MULTILINE)
     assert [int(code) for code in listed] == [0, 1, 2, *sorted(ClientExit)[1:]]

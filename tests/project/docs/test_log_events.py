@@ -5,6 +5,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from ops.docgen import log_events
 from trioquorum.events import SessionExpired
 from trioquorum.process import log
@@ -12,6 +14,7 @@ from trioquorum.process import log
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.completeness
 def test_every_server_event_is_documented():
     sources = [file for file in (ROOT / "trioquorum").rglob("*.py") if "simulator" not in file.parent.parts[-2:]]
     declaration = re.compile(r'^class \w+\(\s*(?:\w+\.)?(?:Event|Refusal)\b[^)]*tag="(\w+)"', re.MULTILINE)

@@ -29,17 +29,20 @@ def test_generated_pages_name_their_generators():
     assert GENERATORS == ["commands", "configuration", "log_events", "metrics"]
 
 
+@pytest.mark.completeness
 @pytest.mark.parametrize("name", GENERATORS)
 def test_generated_page_is_up_to_date(name):
     generator = import_module(f"ops.docgen.{name}")
-    assert generator.PAGE.read_text("utf-8") == generator.page(), f"run .venv/bin/python ops/docgen/{name}.py"
+    assert generator.PAGE.read_text("utf-8") == generator.page(), "run ops/generate"
 
 
+@pytest.mark.completeness
 def test_api_page_lists_the_public_modules():
     listed = re.findall(r"`(trioquorum[\w.]*)`", read("ops/docs/python-api.md"))
     assert set(listed) == set(interface.MODULES)
 
 
+@pytest.mark.completeness
 def test_commands_page_has_every_command_and_option():
     page = read("ops/docs/commands.md")
     shared = page.partition("## Shared arguments and options")[2]
@@ -64,6 +67,7 @@ def test_site_sources_have_working_links(sources):
             assert (page.parent / link).is_file(), f"{page} links to {link}"
 
 
+@pytest.mark.completeness
 @pytest.mark.slow
 def test_api_pages_have_every_public_name(sources):
     described, module = set(), None

@@ -510,6 +510,7 @@ def test_remedy_of_a_waiting_member(name, step):
     assert run(0, scenario) >= znodes(intact) or step in case.losing
 
 
+@pytest.mark.completeness
 def test_every_remedy_has_a_case():
     covered = {*REFUSED, *(case.remedy for case in WAITING.values())}
     with_own_test = {Remedy.CORRECT_DIRECTORIES, Remedy.SPECIFY_DATA_DIR, Remedy.COPY_MEMBERSHIP}

@@ -160,6 +160,7 @@ def test_no_protection_is_lost_silently(tmp_path, name, source):
         server.kill()
 
 
+@pytest.mark.completeness
 def test_every_protective_option_is_probed_or_named():
     probed = {"sessionRequireClientSASLAuth", "enforce.auth.enabled"}
     only_weakening = {"allowSaslFailedClients", "letAnySaslUserDoX"}
