@@ -1,5 +1,5 @@
-# GitHub Actions workflow: runs .ci/run on every push and pull request. The release workflow calls it too.
-# GitHub runs it once it is moved to .github/workflows/ci.yml; see ops/docs/contributing.md.
+# GitHub Actions workflow: runs the two halves of .ci/run on every push and pull request. The release workflow calls it
+# too. GitHub runs it once it is moved to .github/workflows/ci.yml; see ops/docs/contributing.md.
 name: ci
 
 on:
@@ -13,11 +13,15 @@ permissions:
 
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        half: [core, platforms]
     runs-on: ubuntu-latest
     container:
       image: debian:12
       options: --privileged --init # The fault tests create network namespaces and mount small disks.
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - run: apt-get update -qq && apt-get install -y -qq git ca-certificates
       - uses: actions/checkout@v6
@@ -27,4 +31,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.half }}
+      - if: always()
+        uses: actions/upload-artifact@v6
+        with:
+          name: durations-${{ matrix.half }}
+          path: build/ci/*.durations

@@ -19,7 +19,8 @@ def test_workflow_calls_scripts_that_exist(name):
 
 def test_ci_runs_on_every_push():
     assert '  push:\n    branches: ["**"]\n' in WORKFLOWS["ci"]
-    assert "- run: .ci/run\n" in WORKFLOWS["ci"]
+    assert "half: [core, platforms]\n" in WORKFLOWS["ci"]
+    assert "- run: .ci/run ${{ matrix.half }}\n" in WORKFLOWS["ci"]
 
 
 def test_nightly_runs_every_campaign():
