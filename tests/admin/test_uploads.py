@@ -107,6 +107,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "compressed"), sample(product(FAULTS, (False, True)), quick=[("no memory", True)]))
 async def test_failed_upload_leaves_nothing_behind(fault, compressed, autojump_clock, no_collector, monkeypatch):
     async def no_space():
@@ -134,6 +135,7 @@ async def test_failed_upload_leaves_nothing_behind(fault, compressed, autojump_c
         assert (await site.upload(snapshot()))[0] == 429
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free_mib", "upload_mib"), [(44, 8), (20, 8), (1, 1), (-5, 1)])
 async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_mib, autojump_clock, no_collector):
     body = snapshot(upload_mib)
@@ -143,6 +145,7 @@ async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_
         assert (await site.upload(body))[0] == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize(("zxid", "warns"), [(1, False), (0x5_0000_0002, True)])
 async def test_snapshot_ahead_of_the_ensemble_gives_a_warning(peers, zxid, warns, autojump_clock, caplog):

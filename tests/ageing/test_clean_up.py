@@ -111,6 +111,7 @@ async def test_only_a_created_path_is_deleted_and_never_its_ancestors(existing, 
         assert tokens[0] < tokens[1]
 
 
+@pytest.mark.slow
 async def test_lock_is_acquired_while_its_directory_is_swept(autojump_clock):
     async with open_server(container_check_interval_ms=3) as (server, clients):
         holders, tokens = [], []

@@ -77,6 +77,7 @@ def get(port: int, path: str) -> str:
         return text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distribution", [1], indirect=True)
 def test_official_image_standalone_config(distribution: Distribution) -> None:
     distribution.start(lambda i: IMAGE + distribution.line(i, "localhost"))
@@ -94,6 +95,7 @@ def test_official_image_ensemble_config_with_wildcard_address(distribution: Dist
     distribution.written_and_read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("distribution", [1], indirect=True)
 def test_helm_chart_config_with_prometheus(distribution: Distribution) -> None:
     port = distribution.metrics[1]

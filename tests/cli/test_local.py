@@ -184,6 +184,7 @@ async def test_peer_exit_after_startup_keeps_others_running(tmp_path: Path) -> N
     assert codes == [5]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("peer_script")
 def test_ensemble_command_prints_addresses_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     code = f"import sys; sys.executable = {sys.executable!r}; from trioquorum.cli import main; main()"
@@ -238,6 +239,7 @@ sys.exit(7)
     assert ended.stdout == "True <127.0.0.1> ['-x', '--peers']\n"
 
 
+@pytest.mark.slow
 def test_run_passes_trailing_options_to_command() -> None:
     assert run("echo", "--peers", "3").stdout == "--peers 3\n"
 
@@ -264,6 +266,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP", "SIGPIPE", "SIGKILL"])
 def test_run_leaves_signal_to_command_and_stops_server(name: str) -> None:
     command = [*COMMAND, "sh", "-c", "echo $ZOOKEEPER_PORT; exec sleep 60"]
@@ -276,6 +279,7 @@ def test_run_leaves_signal_to_command_and_stops_server(name: str) -> None:
     wait_until("the server has stopped", lambda: not is_listening(port))
 
 
+@pytest.mark.slow
 def test_run_keeps_server_for_cleanup_after_ctrl_c() -> None:
     program = """
 import os, signal, subprocess, sys
@@ -294,6 +298,7 @@ except ChildProcessError:
     assert (ended.stdout, ended.stderr) == (f"interrupted\nzookeeper\n{detached}", "")
 
 
+@pytest.mark.slow
 def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> None:
     reader, writer = os.pipe()
     script = tmp_path / "script"
@@ -306,6 +311,7 @@ def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> Non
     assert process.returncode == 9
 
 
+@pytest.mark.slow
 def test_run_stops_server_without_pidfd() -> None:
     code = "import os; vars(os).pop('pidfd_open', None); from trioquorum.cli import main; main()"
     command = [*PYTHON_C, code, "run", "sh", "-c", "echo $ZOOKEEPER_PORT"]

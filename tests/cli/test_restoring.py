@@ -191,6 +191,7 @@ def test_history_prints_the_command_that_undoes_a_recursive_delete(scene):
     assert (CliRunner().invoke(app, take_back[1:]).exit_code, client.exists(top)) == (0, None)
 
 
+@pytest.mark.slow
 def test_a_long_undo_shows_totals_first_and_progress_and_can_be_resumed(scene, monkeypatch):
     monkeypatch.setattr(batcher, "OPERATIONS_MAX", 50)
     monkeypatch.setattr(znodes, "PROGRESS_S", 0)

@@ -105,6 +105,7 @@ def test_second_signal_forces_exit(started: list[Process]) -> None:
     assert (process.returncode, out, err) == (1, "", "trioquorum: did not stop in time; exiting anyway\n")
 
 
+@pytest.mark.slow
 async def test_shutdown_timeout_forces_exit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -246,6 +247,7 @@ def test_help_lists_serve_first_without_truncation() -> None:
         assert words != ["--help"] or commands.splitlines()[1].split()[0] == "serve"
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_log_json_emits_only_json_lines(tmp_path: Path) -> None:
     zoo_cfg = tmp_path / "zoo.cfg"

@@ -43,6 +43,7 @@ def test_signal_during_server_startup_exits_cleanly(module: str, number: signal.
     assert ending(module, number, "serve") == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_interrupted_command_exits_without_traceback() -> None:
     assert ending("trioquorum.cli.commands", signal.SIGINT, "status", "--hosts", "127.0.0.1:1") == (130, "")

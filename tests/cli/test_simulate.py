@@ -117,6 +117,7 @@ def test_invalid_option_is_explained(words: list[str], says: str) -> None:
     assert says in output
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("broken")
 def test_modified_plan_is_not_reported_as_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

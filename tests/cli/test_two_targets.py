@@ -53,6 +53,7 @@ def test_present_never_escapes_the_chroot_of_the_environment(scene, name):
     assert (result.exit_code, "ambiguous" in result.stderr) == (2, True), result.output
 
 
+@pytest.mark.slow
 def test_admin_option_overrides_an_environment_without_a_chroot(scene, foreign):
     assert run(scene, foreign, "get", "/jail/inner/child").stdout == "value"
     assert run(scene, foreign, "get", "/jail/inner/child", "--at", "now").stdout == "value"

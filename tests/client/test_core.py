@@ -244,6 +244,7 @@ def test_last_zxid_advances_only_after_final_set_watches_batch() -> None:
     assert core.last_zxid == 12
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 40_000) | st.just(SET_WATCHES_BYTES_MAX + 1), max_size=12))
 def test_set_watches_is_split_into_batches(lengths: list[int]) -> None:
     watches = Watches()
@@ -556,6 +557,7 @@ def test_session_lifecycle_matches_recorded_traffic() -> None:
     assert core.state is State.CLOSED
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=200))
 def test_parsing_is_independent_of_chunk_boundaries(sizes: list[int]) -> None:
     """A whole session received at once gives the same results as the same bytes in pieces."""

@@ -78,6 +78,7 @@ trio.run(main, *sys.argv[1:])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: Windows has no fork")
 def test_a_child_forked_under_trio_cannot_use_the_parents_connection(server, path):
     output = subprocess.check_output([sys.executable, "-c", FORKING, server.hosts, path], text=True, timeout=60)

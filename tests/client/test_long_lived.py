@@ -294,6 +294,7 @@ def test_a_late_reply_to_a_call_that_timed_out_does_not_end_the_client(zookeeper
         assert client.retry(client.exists, "/")
 
 
+@pytest.mark.slow
 def test_closed_clients_are_freed(zookeeper):
     class Listener:
         def __call__(self, *_):
@@ -309,6 +310,7 @@ def test_closed_clients_are_freed(zookeeper):
     wait_until("they are freed", lambda: gc.collect() >= 0 and not listeners)
 
 
+@pytest.mark.slow
 def test_a_program_exits_although_a_daemon_thread_holds_a_lock(zookeeper):
     """The session is left to expire, because that thread runs until the process is gone."""
     program = """if True:
@@ -328,6 +330,7 @@ def test_a_program_exits_although_a_daemon_thread_holds_a_lock(zookeeper):
     assert len(zookeeper.tree("/lock")) == 1
 
 
+@pytest.mark.slow
 def test_a_program_that_never_leaves_its_block_releases_its_lock_at_exit(zookeeper):
     program = """if True:
         import contextlib, sys

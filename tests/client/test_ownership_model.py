@@ -19,6 +19,7 @@ BATCHES = 67
 """All batches on all backends are 5,025 programs."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", sample(range(BATCHES), quick=[0, 1], long=0))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_generated_programs_follow_the_model(backend, batch, server, client, monkeypatch):

@@ -98,6 +98,7 @@ def test_interrupted_attempt_leaves_no_claim_and_repeats_no_entry(fault, delays)
     run(0, main)
 
 
+@pytest.mark.slow
 def test_timeout_expires_while_the_server_is_silent_during_a_claim():
     async def main():
         async def stall():

@@ -115,6 +115,7 @@ def test_read_lock_is_shared_and_blocks_writer():
     simulated_with_clients(2, scene)
 
 
+@pytest.mark.slow
 def test_semaphore_limits_holders():
     async def scene(ensemble, clients):
         holding = most = 0
@@ -156,6 +157,7 @@ def test_election_recipe_survives_server_crash():
     simulated_with_clients(4, scene)
 
 
+@pytest.mark.slow
 def test_queue_delivers_each_entry_once():
     async def scene(ensemble, clients):
         taken = []

@@ -137,6 +137,7 @@ class Site:
             yield await stack.enter_async_context(connect_tcp(f"127.0.0.1:{self.ports[1][2]}"))
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("reconfigured", [False, True])
 async def test_copy_serves_at_its_own_addresses_after_following_the_advice(reconfigured, tmp_path):

@@ -136,6 +136,7 @@ def test_a_name_that_reaches_the_own_port_is_waited_out_as_it_may_be_stale(membe
         wait_until("the cause is named", lambda: f"{listed} reaches this instance" in replica.status().waiting_for)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "darwin", reason="127.0.0.2 is not a loopback address there")
 def test_status_lists_each_member_once_if_all_use_the_same_port(members, tmp_path):
     members = [members[0].replace("127.0.0.1", host) for host in ("127.0.0.2", "127.0.0.3")]
@@ -192,6 +193,7 @@ def test_an_empty_data_dir_is_not_the_working_directory():
         trioquorum.cluster("a", ["a"], "")
 
 
+@pytest.mark.slow
 def test_status_is_the_same_in_every_worker_and_on_the_shared_port(members, tmp_path):
     hosting, standby = (instance(members[:2], 0, tmp_path) for _ in range(2))
     assert not hosting.status().quorum

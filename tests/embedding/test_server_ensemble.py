@@ -85,6 +85,7 @@ async def test_reconfiguration_rewrites_the_dynamic_file_or_warns(tmp_path):
         assert "zoo.cfg" in broken.of(DynamicFileNotWritten)[-1].file
 
 
+@pytest.mark.slow
 async def test_clients_stay_connected_when_the_client_port_moves(tmp_path):
     async with embedded_ensemble(tmp_path) as (peers, leader), connect_tcp(peers[leader].hosts) as client:
         await client.add_auth("digest", b"super:x")

@@ -67,6 +67,7 @@ def test_log_dump_includes_file_and_offset() -> None:
                 assert int.from_bytes(zxid) == int(each["zxid"], 16)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_log_dump_ignores_broken_pipe() -> None:
     command = [sys.executable, "-m", "trioquorum", "log", "dump", LOST_LEADER]

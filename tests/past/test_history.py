@@ -35,7 +35,6 @@ def essence(node: dict[str, Any] | None) -> tuple[Any, ...] | None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.slow
 def test_changes_match_consecutive_trees(seed: int, tmp_path: Path) -> None:
     life = RandomHistory(seed, tmp_path)
     zxids = sorted(life.trees)

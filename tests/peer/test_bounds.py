@@ -56,6 +56,7 @@ def overhead(part: list[QuorumPacket]) -> int:
     return sum(OVERHEAD_BYTES + IDENTITY_OVERHEAD_BYTES * len(packet.auth or ()) for packet in part) + 5
 
 
+@pytest.mark.slow
 @given(st.lists(PACKETS, max_size=20), st.integers(1, 2000))
 def test_frames_are_bounded_and_preserve_packets(packets: list[QuorumPacket], frame_bytes: int) -> None:
     """Order is kept; only a frame's last packet exceeds the bound, and a frame ends when full or before such
@@ -128,6 +129,7 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
     assert max(map(len, sent)) <= LIMITS.peer_frame_bytes_max
 
 
+@pytest.mark.slow
 async def test_large_commit_batch_reaches_observer(autojump_clock: MockClock) -> None:
     """A slow flush gathers all writes in one batch, and a quorum's acknowledgement commits them together."""
     async with open_ensemble(MemoryNetwork(), observers=1, limits=LIMITS) as ensemble:
@@ -138,6 +140,7 @@ async def test_large_commit_batch_reaches_observer(autojump_clock: MockClock) ->
         await ensemble.wait_until(lambda: ensemble.peers[4].database.last_zxid >= goal)
 
 
+@pytest.mark.slow
 async def test_learner_rejoins_with_large_outstanding_backlog(autojump_clock: MockClock) -> None:
     """Every disk stalls for some seconds, and meanwhile one link breaks."""
     network = MemoryNetwork()

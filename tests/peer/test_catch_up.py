@@ -105,6 +105,7 @@ async def test_a_learner_that_cannot_gain_on_the_writes_is_dropped_with_the_reas
         assert "cannot catch up" in events_of(ensemble, LearnerLeft)[0].event.reason
 
 
+@pytest.mark.slow
 async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(autojump_clock):
     network = MemoryNetwork()
     async with open_ensemble(network, settings=settings("SNAP"), limits=Limits(**SMALL)) as ensemble:
@@ -118,6 +119,7 @@ async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(au
         assert [it.event.mode for it in events_of(ensemble, LearnerSyncing)] == ["SNAP"]
 
 
+@pytest.mark.slow
 async def test_a_transfer_that_stops_making_progress_is_given_up(autojump_clock):
     network = MemoryNetwork()
     async with open_ensemble(network, settings=settings("SNAP"), limits=Limits(**SMALL)) as ensemble:
@@ -169,6 +171,7 @@ class Sessions(dict):
     """A session table that supports weak references; it lives as long as its tree."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", ["corrupt snapshot", "impossible truncation"])
 async def test_a_freed_tree_is_loaded_again_if_its_replacement_is_refused(autojump_clock, monkeypatch, refusal):
     monkeypatch.setattr("trioquorum.storage.database.LARGE_TREE_BYTES", 0)
@@ -188,6 +191,7 @@ async def test_a_freed_tree_is_loaded_again_if_its_replacement_is_refused(autoju
         assert db.tree.nodes["/kept"].data == b"data"
 
 
+@pytest.mark.slow
 async def test_the_tree_of_a_failed_transfer_is_freed_without_the_garbage_collector(autojump_clock, monkeypatch):
     network, trees = MemoryNetwork(), []
     async with open_ensemble(network, settings=settings("SNAP"), limits=Limits(**SMALL)) as ensemble:

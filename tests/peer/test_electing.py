@@ -85,6 +85,7 @@ async def test_unreachable_peer_adds_no_delay_beyond_settle_wait(autojump_clock:
         assert took == pytest.approx(SETTLE_S, abs=SOON_S)
 
 
+@pytest.mark.slow
 async def test_no_leader_without_quorum(autojump_clock: MockClock) -> None:
     async with ensemble(1, 2, 3, start=(2,)) as net:
         await trio.sleep(1000)

@@ -614,6 +614,7 @@ class LateNames(MemoryNetwork):
         return transport
 
 
+@pytest.mark.slow
 async def test_ruok_is_answered_while_own_name_is_unresolvable(autojump_clock: MockClock) -> None:
     """Some clusters publish the name of a machine only when its probes succeed."""
     network = LateNames()

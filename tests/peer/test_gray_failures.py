@@ -141,6 +141,7 @@ async def test_leader_stays_when_all_links_are_slow(autojump_clock: MockClock) -
         assert ensemble.leader() == leader
 
 
+@pytest.mark.slow
 async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
@@ -453,6 +454,7 @@ def test_leadership_is_not_handed_to_stalling_peer(still: tuple[int, ...]) -> No
     seeded.run(1, main)
 
 
+@pytest.mark.slow
 def test_rare_stalls_do_not_trigger_handover() -> None:
     async def main() -> None:
         async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
@@ -775,6 +777,7 @@ async def test_leader_is_established_when_all_disks_are_slow(autojump_clock: Moc
         await it.ensemble.wait_serving(within_s=60)
 
 
+@pytest.mark.slow
 async def test_deposed_leader_releases_followers_during_snapshot(autojump_clock: MockClock) -> None:
     """The leader's role lasts until the snapshot is written, which cannot be cancelled."""
     async with case(5, limits=Limits(snap_count=4)) as it:

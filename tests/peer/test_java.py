@@ -314,6 +314,7 @@ def answer(port: int) -> bytes:
         return follower.recv(4)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_zookeeper_3_4_learner_is_rejected_while_containers_exist(leader: tuple[Zookeeper, int]) -> None:
     server, port = leader

@@ -76,6 +76,7 @@ async def test_a_holder_writes_if_a_link_to_the_leader_is_zookeepers(autojump_cl
                 assert not handle.lost
 
 
+@pytest.mark.slow
 async def test_a_holder_chooses_its_heartbeat_on_each_connection(autojump_clock):
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble, AsyncExitStack() as stack:
         emulate_java(ensemble, [1], 0)
@@ -91,6 +92,7 @@ async def test_a_holder_chooses_its_heartbeat_on_each_connection(autojump_clock)
         assert not handle.lost
 
 
+@pytest.mark.slow
 async def test_leases_survive_full_disks(autojump_clock):
     async with ensemble_of_disks(observers=1) as (ensemble, disks), AsyncExitStack() as stack:
         await ensemble.wait_serving()
@@ -137,7 +139,6 @@ async def test_a_deposed_leader_confirms_no_renewal(autojump_clock, voters, at):
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (1, 3), (4, 1), (4, 2), (4, 3), (4, 5)])
-@pytest.mark.slow
 async def test_a_moved_session_is_renewed_only_on_its_new_connection(autojump_clock, first, second):
     async with open_ensemble(MemoryNetwork(), observers=2, observer_masters=(1,), start=False) as ensemble:
         await ensemble.start(3, 2, 1, 4, 5)
@@ -178,7 +179,6 @@ async def test_pipelined_renewals_keep_their_order_and_need_a_global_session(aut
 
 @pytest.mark.parametrize("stale", ["clock", "timeout"])
 @pytest.mark.parametrize("peer", [1, 3, 4], ids=["follower", "leader", "observer"])
-@pytest.mark.slow
 async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state(autojump_clock, peer, stale):
     """The leader was paused in the middle of a wake-up, or the client's previous server reports a lower timeout."""
     async with open_ensemble(MemoryNetwork(), start=False, **SHAPES["observer-master"]) as ensemble:

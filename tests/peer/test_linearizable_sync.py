@@ -118,6 +118,7 @@ async def resume(ensemble, peer, session):
     return "valid" if answer.session else "expired"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "at"), [(3, "leader"), (3, "observer"), (5, "follower")])
 async def test_a_deposed_leader_does_not_call_its_successors_session_expired(autojump_clock, voters, at):
     async with deposable(voters) as (ensemble, minority, depose):

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -120,6 +121,7 @@ async def _cut_off_ten_times() -> None:
             ensemble.heal()
 
 
+@pytest.mark.slow
 def test_wait_for_silent_leader_terminates() -> None:
     """A remaining timeout of 1e-16 s must not cause an endless loop in which the clock never advances."""
     seeded.run(5, _cut_off_ten_times)

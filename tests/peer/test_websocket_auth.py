@@ -51,6 +51,7 @@ async def reached(accepting: Transports, dialling: Transports, at: str, by: str)
     return True
 
 
+@pytest.mark.slow
 async def test_mutual_tls_accepts_only_certificates_from_trusted_ca(tmp_path: Path) -> None:
     ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
     known, foreign = ours.issue("known.pem"), others.issue("foreign.pem")
@@ -66,6 +67,7 @@ async def test_mutual_tls_accepts_only_certificates_from_trusted_ca(tmp_path: Pa
     assert await reached(peer_transports(certificate=known), peer_transports(authority=ours.file), "wss", "wss")
 
 
+@pytest.mark.slow
 async def test_wss_applies_peer_tls(tmp_path: Path) -> None:
     ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
     known, revoked = ours.issue("known.pem"), ours.issue("revoked.pem")
@@ -187,6 +189,7 @@ async def test_frames_and_bytes_pass_through_tls(tmp_path: Path) -> None:
         assert await dialled.read(4) == b"ef"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 async def test_untrusted_peer_certificate_is_rejected(tmp_path: Path) -> None:
     peer, stranger = tls(tmp_path / "a"), tls(tmp_path / "b")
@@ -215,6 +218,7 @@ async def test_certificate_hostname_may_resolve_to_peer_address(tmp_path: Path) 
         assert await accepted.receive() == b"hello"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 async def test_oversized_frame_closes_tls_link(tmp_path: Path) -> None:
     peer = tls(tmp_path)
@@ -245,6 +249,7 @@ async def test_non_tls_connection_is_closed(tmp_path: Path, said: list[bytes], r
     await listener.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 async def test_plaintext_requires_port_unification(tmp_path: Path) -> None:
     with pytest.raises(LinkClosed, match="plain text, but peers require TLS"):
@@ -359,6 +364,7 @@ async def test_common_name_is_used_only_without_san(tmp_path: Path) -> None:
 SERVER_AUTH_OID, CLIENT_AUTH_OID = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 async def test_separate_client_and_server_certificates(tmp_path: Path) -> None:
     """Public CAs only issue single-purpose certificates. As with ZooKeeper, one of the two is not enough."""

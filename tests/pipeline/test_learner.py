@@ -48,7 +48,6 @@ async def test_reused_xid_with_different_op_gets_its_own_reply(
 
 
 @MOVES
-@pytest.mark.slow
 async def test_reused_xid_with_same_op_gets_its_own_reply(move: tuple[int, int], autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()

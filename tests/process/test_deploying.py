@@ -47,6 +47,7 @@ def ask(port, word):
         return client.makefile("rb").read()
 
 
+@pytest.mark.slow
 def test_entrypoint_builds_config_from_official_image_variables(tmp_path):
     client, quorum, election = free_ports(3)
     servers = f"server.7=localhost:{quorum}:{election};{client}"
@@ -96,6 +97,7 @@ def test_entrypoint_chowns_directories_when_run_as_root():
         assert {"tree", "log", "myid", "zoo.cfg"} <= {path.name for path in written}
 
 
+@pytest.mark.slow
 def test_entrypoint_honors_java_env(tmp_path):
     variables = environment(tmp_path)
     (tmp_path / "conf").mkdir()
@@ -126,12 +128,14 @@ def run_entrypoint_without_server(folder, **variables):
     return subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, timeout=30, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("variables", "interval"), [({}, 1), ({"ZOO_AUTOPURGE_PURGEINTERVAL": 0}, 0)])
 def test_entrypoint_enables_purging_unless_it_is_turned_off(tmp_path, variables, interval):
     run_entrypoint_without_server(tmp_path, **variables)
     assert f"autopurge.purgeInterval={interval}" in (tmp_path / "data/zoo.cfg").read_text().splitlines()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ZOO_DATA_DIR", "ZOO_DATA_LOG_DIR"])
 def test_entrypoint_creates_a_missing_directory(tmp_path, name):
     done = run_entrypoint_without_server(tmp_path, **{name: tmp_path / "volume/below"})
@@ -147,6 +151,7 @@ def test_entrypoint_names_a_directory_that_it_cannot_create(tmp_path, name):
     assert str(tmp_path / "file") in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other_data", "is_refused"),
     [

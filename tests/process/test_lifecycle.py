@@ -101,6 +101,7 @@ def wait_ready(log: Path) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_sighup_is_ignored_without_terminal(tmp_path: Path) -> None:
     log = tmp_path / "log"
@@ -116,6 +117,7 @@ def test_sighup_is_ignored_without_terminal(tmp_path: Path) -> None:
         assert server.wait(10) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.skipif(shutil.which("setsid") is None, reason="setsid gives a process a terminal")
 def test_terminal_hangup_stops_server_cleanly(tmp_path: Path) -> None:

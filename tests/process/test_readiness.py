@@ -13,6 +13,7 @@ from trioquorum.events import PeerStarted
 from trioquorum.process import readiness
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_server_notifies_systemd_of_readiness_and_status(tmp_path):
     address = str(tmp_path / "notify")
@@ -54,6 +55,7 @@ async def test_startup_timeout_is_extended_only_on_progress(tmp_path, autojump_c
         assert told() == [b"READY=1\nSTATUS=starting"]
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_missing_notify_socket_is_ignored(tmp_path):
     words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]

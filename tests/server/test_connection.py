@@ -66,6 +66,7 @@ async def test_configured_multi_read_limits_replace_the_default() -> None:
             assert (await answer(client))[0] == code
 
 
+@pytest.mark.slow
 async def test_value_larger_than_outbox_limit_is_delivered() -> None:
     """The value is neither coalesced with other replies nor rejected for its size."""
     async with running(

@@ -259,6 +259,7 @@ def test_workers_exit_with_peer(tmp_path: Path, number: signal.Signals) -> None:
         wait_until("they are gone", lambda: not any(map(_runs, beside)))
 
 
+@pytest.mark.slow
 def test_peer_serves_clients_when_workers_run_out_of_descriptors(tmp_path: Path) -> None:
     files_max = 128
     with (

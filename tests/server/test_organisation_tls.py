@@ -70,6 +70,7 @@ async def test_only_listed_cipher_suites_are_negotiated(rsa, suites):
     assert {text.split()[1] for text in await findings(tls)} == unusable
 
 
+@pytest.mark.slow
 def test_client_that_offers_only_an_unlisted_tls13_suite_is_rejected(rsa):
     context = server_context(
         msgspec.structs.replace(rsa, cipher_suites=("TLS_AES_256_GCM_SHA384",), client_auth="none")
@@ -96,6 +97,7 @@ def test_client_that_offers_only_an_unlisted_tls13_suite_is_rejected(rsa):
                 shake_hands()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "restriction", ["", "-pkeyopt rsa_pss_keygen_md:sha256 -pkeyopt rsa_pss_keygen_mgf1_md:sha256"]
 )

@@ -92,6 +92,7 @@ def test_names_survive_edits_elsewhere() -> None:
     assert names(SOURCE) < names(CLAMP + SOURCE.replace(b"    if ", b"    queue.sort()\n    if "))
 
 
+@pytest.mark.slow
 def test_each_mutant_changes_a_result_and_only_where_its_probe_says_so(monkeypatch) -> None:
     """The hunt skips a check that has not triggered a bug, so a silent probe would hide that check."""
     namespace = {}
@@ -164,12 +165,14 @@ def hunt(kind, checks, directory, budget_s=60):
     return hunter.hunt(next(bug for bug in planter.bugs if bug.kind == kind), named)
 
 
+@pytest.mark.slow
 def test_bug_is_caught_by_the_check_that_it_fails(clamp, tmp_path):
     checks = {"weak": lambda: clamp(3) is not None, "strong": lambda: clamp(3) == "low"}
     assert hunt("always", checks, tmp_path).caught_by == "file::strong"
     assert clamp(3) == "low", "the bug is planted only in forked processes"
 
 
+@pytest.mark.slow
 def test_comparison_is_triggered_only_at_its_boundary(clamp, tmp_path):
     checks = {"below": lambda: clamp(3) == "low", "above": lambda: clamp(30) == "high"}
     verdict = hunt("comparison", checks, tmp_path)
@@ -179,6 +182,7 @@ def test_comparison_is_triggered_only_at_its_boundary(clamp, tmp_path):
     assert hunt("comparison", checks | {"at": lambda: clamp(10) == "low"}, tmp_path).caught_by == "file::at"
 
 
+@pytest.mark.slow
 def test_check_that_fails_without_the_bug_catches_nothing(clamp, tmp_path):
     verdict = hunt("always", {"broken": lambda: clamp(3) == "neither"}, tmp_path)
     assert (verdict.caught_by, verdict.triggering) == ("", 0)
@@ -191,12 +195,14 @@ def count_run(file):
         return calls.tell()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing_runs", [{2}, {2, 3, 4}], ids=["once", "from then on"])
 def test_flaky_check_catches_nothing(clamp, tmp_path, failing_runs):
     verdict = hunt("always", {"flaky": lambda: clamp(3) and count_run(tmp_path / "runs") not in failing_runs}, tmp_path)
     assert (verdict.caught_by, verdict.tried) == ("", 1)
 
 
+@pytest.mark.slow
 def test_resumed_hunt_runs_only_new_checks(clamp, tmp_path):
     checks = {"weak": lambda: clamp(3) and count_run(tmp_path / "runs")}
     assert hunt("always", checks, tmp_path, budget_s=0).tried == 0
@@ -205,6 +211,7 @@ def test_resumed_hunt_runs_only_new_checks(clamp, tmp_path):
     assert (tmp_path / "runs").stat().st_size == 2, "one survey and one trial"
 
 
+@pytest.mark.slow
 def test_workers_share_one_survey(clamp, tmp_path):
     planter = Planter({CLAMP_FILE: CLAMP})
     checks = [Check("file::counted", lambda _: "" if clamp(3) and count_run(tmp_path / "runs") else "failed")]

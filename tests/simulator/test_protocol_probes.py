@@ -73,6 +73,7 @@ async def test_slow_reader_does_not_delay_others(autojump_clock: MockClock) -> N
     assert network.left() == ([], [])
 
 
+@pytest.mark.slow
 async def test_clients_survive_mid_frame_disconnects(autojump_clock: MockClock) -> None:
     network = new_network()
     rng = random.Random(1)

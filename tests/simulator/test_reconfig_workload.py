@@ -33,6 +33,7 @@ def test_reconfig_workload_passes(seed: int) -> None:
     assert len(set(versions)) > 3
 
 
+@pytest.mark.slow
 def test_reconfig_workload_passes_with_single_peer() -> None:
     assert simulate(Choice(workloads=("storm",), safety_s=1.0, peers=1).plan(704)).failure is None
 

@@ -53,6 +53,7 @@ def test_voter_that_is_a_quorum_alone_is_spared_only_because_of_the_documented_a
     assert any("history_kept" in line for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "b"),
     [("lost_file", 0.1), ("lost_file", 0.8), ("lost_file", 0.95), ("flipped_bit", 0.1), ("flipped_bit", 0.9)],
@@ -65,6 +66,7 @@ def test_any_damage_before_a_voter_has_data_heals(kind, b):
     assert report.failure is None, report.failure
 
 
+@pytest.mark.slow
 def test_voters_that_never_had_data_wait_for_an_operator_if_another_has_lost_its_log(monkeypatch):
     """They cannot know that the lost log was empty, so the simulator must act as the operator."""
     monkeypatch.setattr(disks, "_any_server_has_data", lambda _: True)

@@ -463,6 +463,7 @@ async def test_no_descriptor_leak(tmp_path: Path) -> None:
     assert _descriptors() == before
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
     with RealDisk(tmp_path):

@@ -36,6 +36,7 @@ async def test_large_value_survives_restart_and_snapshot() -> None:
     assert (again.last_zxid, again.tree.nodes["/large"].data, "/after" in again.tree.nodes) == (3, LARGE, True)
 
 
+@pytest.mark.slow
 def test_large_value_is_parsed_in_linear_time() -> None:
     """Parsing time is proportional to the value's size, however small the chunks are."""
     tree = DataTree()

@@ -69,6 +69,7 @@ def test_parsing_is_independent_of_chunk_size(chunk: int) -> None:
     assert content(parsed(data, chunk)) == content(parsed(data))
 
 
+@pytest.mark.slow
 def test_snapshot_chunks_are_bounded() -> None:
     tree = DataTree()
     for n in range(6000):
@@ -80,6 +81,7 @@ def test_snapshot_chunks_are_bounded() -> None:
     assert len(list(body_chunks(tree, 1 << 30))) > 10
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=300)
 def test_any_bit_flip_is_detected(draw: st.DataObject) -> None:
@@ -90,6 +92,7 @@ def test_any_bit_flip_is_detected(draw: st.DataObject) -> None:
         parsed(bytes(data))
 
 
+@pytest.mark.slow
 def test_truncated_snapshot_is_rejected() -> None:
     """The exceptions are the valid ends of older layouts: after the first checksum in 3.5, and after the
     digest in 3.8.
@@ -215,6 +218,7 @@ def replay_over_a_fuzzy_snapshot(before: list, during: list, chunks_between: Cal
     assert content(loaded) == content(tree)
 
 
+@pytest.mark.slow
 def test_fuzzy_snapshot_of_large_changing_parent() -> None:
     """Each chunk is followed by creates and deletes below the one parent that has them all."""
     rng = random.Random(8)

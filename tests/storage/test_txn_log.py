@@ -304,6 +304,7 @@ async def test_crash_during_truncate_leaves_prefix(operations: int) -> None:
     assert len(found) >= 2
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5), st.integers(0, 400), st.booleans())
 def test_crash_during_append_keeps_durable_records(batches: list[int], torn_bytes: int, padded: bool) -> None:
     async def run() -> None:

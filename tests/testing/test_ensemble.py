@@ -148,6 +148,7 @@ def others(ensemble: MemoryEnsemble, *these: int) -> list[int]:
     return [peer for peer in ensemble.peers if peer not in these]
 
 
+@pytest.mark.slow
 async def test_five_peers_survive_leader_crash(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=5) as ensemble:
         first = await ensemble.wait_serving()
@@ -180,6 +181,7 @@ async def test_initial_election_picks_highest_id_promptly(autojump_clock: MockCl
         assert {it.event.leader for it in events_of(ensemble, Elected)} == {5}
 
 
+@pytest.mark.slow
 async def test_minority_steps_down_and_majority_serves(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=5) as ensemble:
         leader = await ensemble.wait_serving()
@@ -204,6 +206,7 @@ async def test_minority_steps_down_and_majority_serves(autojump_clock: MockClock
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["both", "to the leader", "from the leader"])
 async def test_leader_without_quorum_steps_down_in_time(way: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
@@ -237,6 +240,7 @@ async def test_leader_without_quorum_steps_down_in_time(way: str, autojump_clock
         assert "/kept" in tree.nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["TRUNC", "SNAP"])
 async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_clock: MockClock) -> None:
     """The old leader logged the write, and the others continued without it.
@@ -288,6 +292,7 @@ async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, aut
         assert writers.lost > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["learner", "leader"])
 async def test_crash_during_snapshot_sync(victim: str, autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
@@ -393,6 +398,7 @@ async def test_learners_sync_under_write_load(mode: str, autojump_clock: MockClo
         writers.check(await assert_all_equal(ensemble))
 
 
+@pytest.mark.slow
 async def test_in_memory_observers_serve_and_do_not_vote(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, observers=2) as ensemble:
         leader = await ensemble.wait_serving()
@@ -632,6 +638,7 @@ async def test_all_peers_log_leader_digests(autojump_clock: MockClock, kept: boo
             assert all((txn.digest is not None) == (kept and txn not in failed) for txn in txns)
 
 
+@pytest.mark.slow
 async def test_digests_are_sparse_under_load(autojump_clock: MockClock) -> None:
     """All peers still verify the digests that are present."""
     async with open_ensemble(MemoryNetwork()) as ensemble:

@@ -40,6 +40,7 @@ async def test_several_groups_leave_other_peers_connected_and_cuts_add_up():
         assert cut_pairs(ensemble.network) == [(1, 2), (3, 4)]
 
 
+@pytest.mark.slow
 async def test_isolated_leader_is_replaced_and_start_restarts_only_stopped_peers(autojump_clock):
     async with open_ensemble(MemoryNetwork()) as ensemble:
         old = await ensemble.wait_serving()

@@ -157,6 +157,7 @@ def test_missing_kazoo_is_an_error(tmp_path: Path) -> None:
     assert "pip install 'trioquorum[testing]'" in said
 
 
+@pytest.mark.slow
 def test_import_before_pytest_causes_no_warning(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("def test_it(): pass")
     program = """
@@ -203,6 +204,7 @@ def test_server_failure(zookeeper):
     assert "ServerFailed" in said
 
 
+@pytest.mark.slow
 def test_unused_plugin_imports_no_server_modules(tmp_path: Path) -> None:
     said = run_pytest(
         tmp_path,

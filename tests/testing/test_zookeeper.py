@@ -81,6 +81,7 @@ def test_load_prepopulates_tree(connect: Callable[..., KazooClient]) -> None:
             zookeeper.load({"no path": b""})
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_load_handles_many_nodes() -> None:
     tree = {f"/app/{number}": bytes(100) for number in range(10_000)}
@@ -289,6 +290,7 @@ os.waitpid(stays, 0)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_forked_child_does_not_affect_server() -> None:
     """A child that exits leaves the server running; one that stays holds neither its port nor its connections."""
@@ -483,6 +485,7 @@ async def test_session_timeout_is_clamped_to_2_to_20_ticks(autojump_clock: MockC
             assert (hasty.session_timeout_ms, lazy.session_timeout_ms) == (2 * TICK_MS, 20 * TICK_MS)
 
 
+@pytest.mark.slow
 async def test_session_ids_are_unique_across_restarts(autojump_clock: MockClock) -> None:
     """This includes peers that crash and restart within the same instant."""
     async with open_ensemble(MemoryNetwork()) as ensemble:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from random import Random
 
+import pytest
 from hypothesis import given, settings, strategies as st
 
 from tests.tree.kit import Server, code_of, contents, persisted_stat, stat_of
@@ -79,6 +80,7 @@ def multi_codes(txn: Txn) -> list[int]:
     return [ErrorTxn.decode(part.data or b"").err if part.type == Op.ERROR else 0 for part in txn.record.txns or []]
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(open_nodes, open_nodes, closes, st.lists(open_nodes, max_size=4)), max_size=30), st.randoms())
 @settings(max_examples=100, deadline=None)
 def test_random_history_matches_model(history: list[Step | list[Step]], chance: Random) -> None:
@@ -113,6 +115,7 @@ def test_random_history_matches_model(history: list[Step | list[Step]], chance: 
     assert tree.digest == sum(node.digest for node in tree.nodes.values()) % 2**64
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(nodes, closes, st.lists(nodes, max_size=4), st.lists(nodes, max_size=2)), max_size=30))
 @settings(max_examples=100, deadline=None)
 def test_leader_applies_what_followers_decode(history: list[Step | list[Step]]) -> None:
@@ -138,6 +141,7 @@ def walk(tree: DataTree) -> Iterator[tuple[str, bytes | None, int, bytes]]:
             yield path, node.data, node.acl, persisted_stat(node)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.one_of(nodes, nodes, acls, closes, st.lists(nodes, max_size=4)), max_size=40),
     st.integers(0, 60),

@@ -136,6 +136,7 @@ def test_postpone_extends_deadlines_by_stall() -> None:
     assert tracker.expired(30_000) == [3, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tick_ms", [100, 2000])
 def test_no_session_expires_while_a_reconnect_storm_lasts_and_dead_ones_do_afterwards(tick_ms) -> None:
     """10,000 clients with a timeout of 10 s return at 200 per second. Session 0 is dead, and so is a new one."""

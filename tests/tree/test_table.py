@@ -84,6 +84,7 @@ def _change_other_nodes(tree: DataTree) -> None:
         tree.set_data(f"/other{number}", b"new", 1, 2, 2)
 
 
+@pytest.mark.slow
 def test_million_small_nodes_fit_in_250_mib() -> None:
     tree = DataTree()
     tracemalloc.start()

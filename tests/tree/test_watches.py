@@ -171,6 +171,7 @@ def test_counts_and_listings() -> None:
 PATHS = ["/", "/a", "/a/b", "/a/b/c", "/x"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

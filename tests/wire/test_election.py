@@ -119,6 +119,7 @@ def test_deeply_nested_extra_field_is_rejected() -> None:
 # Java's notifications
 
 
+@pytest.mark.slow
 @given(NOTIFICATIONS.filter(lambda note: note.version > 1))
 @settings(deadline=None)
 def test_java_notification_round_trip(note: Notification) -> None:

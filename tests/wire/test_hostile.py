@@ -68,6 +68,7 @@ WORDS = [*NASTY, b"\0\0\0\2", b"\0\0\0\3ab\xed", b"/", b"\0" * 8]
 STRUCTURED = st.lists(st.sampled_from(WORDS), max_size=24).map(b"".join)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200) | STRUCTURED)
 @settings(deadline=None, max_examples=300)
 def test_decoders_handle_arbitrary_bytes(data: bytes) -> None:
@@ -75,6 +76,7 @@ def test_decoders_handle_arbitrary_bytes(data: bytes) -> None:
         tolerate(decode, data)
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40) | STRUCTURED, max_size=6))
 @settings(deadline=None)
 def test_splitters_handle_arbitrary_streams(chunks: list[bytes]) -> None:

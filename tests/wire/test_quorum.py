@@ -54,6 +54,7 @@ def test_packet_type_values() -> None:
 # Our frames
 
 
+@pytest.mark.slow
 @given(st.lists(PACKETS, max_size=5))
 @settings(deadline=None)
 def test_frame_round_trip(packets: list[QuorumPacket]) -> None:
@@ -120,6 +121,7 @@ def test_announced_sizes_are_not_preallocated(frame: bytes) -> None:
 # Java's stream
 
 
+@pytest.mark.slow
 @given(st.lists(PACKETS, max_size=5), st.lists(st.integers(0, 60), max_size=20))
 @settings(deadline=None)
 def test_java_stream_round_trip(packets: list[QuorumPacket], sizes: list[int]) -> None:

@@ -235,7 +235,7 @@ class Chaos(RuleBasedStateMachine):
 
 
 Chaos.TestCase.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
-test_chaos = Chaos.TestCase
+test_chaos = pytest.mark.slow(Chaos.TestCase)
 
 
 @settings(max_examples=150, deadline=None)

@@ -69,6 +69,7 @@ def test_observer_has_no_weight_in_group() -> None:
     assert quorum.weight(4) == 0
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_any_two_quorums_intersect(data: st.DataObject) -> None:
     groups = data.draw(st.lists(st.integers(0, 2), min_size=1, max_size=7))

@@ -168,6 +168,7 @@ def members(draw: st.DrawFn) -> list[Member]:
     return found
 
 
+@pytest.mark.slow
 @given(members(), st.integers(0, 2**63 - 1))
 def test_config_text_round_trip(listed_members: list[Member], version: int) -> None:
     written = QuorumConfig(listed_members, version)
@@ -175,6 +176,7 @@ def test_config_text_round_trip(listed_members: list[Member], version: int) -> N
     assert (read.members, read.version, read.text()) == (written.members, version, written.text())
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200) | st.text(alphabet="server.group=weightvion0123:|;,\n@/", max_size=200))
 def test_arbitrary_text_round_trips_or_raises_config_error(text: str) -> None:
     try:

@@ -22,6 +22,7 @@ def _seeded_scheduler():
     """Disable the suite's own seeding, so that these tests start from an unmodified Trio."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("module", "name"), [("trio._core._run", "_r"), ("trio._timeouts", "sleep_until")])
 def test_simulate_reports_unsupported_trio_version(module, name):
     """Runs in a subprocess, because the servers of session fixtures need these names."""

@@ -64,6 +64,7 @@ def test_public_commands_and_options_exist():
     assert set(lines("options.txt")) - set(options(get_command(app), "trioquorum")) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_program_written_for_first_version_runs():
     done = subprocess.run([sys.executable, PROGRAM], capture_output=True, text=True, timeout=60, check=False)

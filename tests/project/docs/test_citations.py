@@ -71,6 +71,7 @@ def test_cited_sections_exist(file: Path) -> None:
     assert lost == []
 
 
+@pytest.mark.slow
 def test_cited_pitfalls_exist() -> None:
     sources = [it.read_text() for folder in FOLDERS for it in (ROOT / folder).rglob("*.py")]
     cited = {trap for source in sources for trap in TRAP.findall(source)}

@@ -123,7 +123,6 @@ def test_links_resolve(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-@pytest.mark.slow
 def test_referenced_files_and_methods_exist(page: str) -> None:
     text = (ROOT / page).read_text()
     folders = [ROOT, ROOT / "trioquorum", (ROOT / page).parent]

@@ -26,6 +26,7 @@ def name(file: Path) -> str:
     return str(file.relative_to(ROOT))
 
 
+@pytest.mark.slow
 def test_function_length_is_limited() -> None:
     long: list[str] = []
     for file in modules(*PACKAGES):
@@ -94,6 +95,7 @@ def test_import_of_test_module_is_recognized(source: str, expected: bool) -> Non
     assert imports_test_module(source) == expected
 
 
+@pytest.mark.slow
 def test_test_modules_are_not_imported() -> None:
     """Shared code belongs in a helper module such as ``kit.py``, so that editing one test file cannot break another."""
     mention = re.compile(r"(?<!def )\btest_")  # Parsing every file would take seconds.
@@ -107,6 +109,7 @@ def test_every_package_has_init_file() -> None:
     assert [name(folder) for folder in sorted(folders) if not (folder / "__init__.py").is_file()] == []
 
 
+@pytest.mark.slow
 def test_import_graph_is_topologically_sortable() -> None:
     """Also not for their types alone: each file can be read, and tested, without those that use it.
 

@@ -60,7 +60,6 @@ def sources(tmp_path_factory):
     return target
 
 
-@pytest.mark.slow
 def test_site_sources_have_working_links(sources):
     for page in sources.rglob("*.md"):
         for link in manual_sources.RELATIVE_LINK.findall(manual_sources.CODE_BLOCK.sub("", page.read_text("utf-8"))):

@@ -179,6 +179,7 @@ def create_ephemeral(xid: int, path: str) -> bytes:
     return create(xid, path)[:-4] + (1).to_bytes(4, "big")
 
 
+@pytest.mark.slow
 async def test_pings_keep_local_session_alive(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=LOCAL) as ensemble:
         leader = await ensemble.wait_serving()

@@ -95,6 +95,7 @@ async def test_checker_accepts_wiped_disk_only_if_declared(autojump_clock: MockC
     assert await _broken(partial(_new_disks, 1, told=False)) == "epochs never decrease"
 
 
+@pytest.mark.slow
 async def test_stale_peer_aware_of_later_epochs_does_not_lead_empty_voter(
     autojump_clock: MockClock,
 ) -> None:

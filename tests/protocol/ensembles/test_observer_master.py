@@ -242,6 +242,7 @@ async def test_observer_reconnects_when_master_returns(autojump_clock: MockClock
         assert {"/a", "/b"} <= tree.nodes.keys()
 
 
+@pytest.mark.slow
 async def test_an_observer_that_falls_too_far_behind_gets_the_rest_from_the_log(autojump_clock: MockClock) -> None:
     """More is committed during its snapshot than its master retains in memory."""
     network = MemoryNetwork()
@@ -334,6 +335,7 @@ async def test_partitioned_observer_is_dropped_and_falls_back_to_leader(autojump
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 async def test_one_follower_serves_many_observers(autojump_clock: MockClock) -> None:
     writers = Writers("/w")
     async with open_ensemble(MemoryNetwork(), observers=15, observer_masters=[1]) as ensemble:
@@ -392,6 +394,7 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     seeded.run(seed, run)
 
 
+@pytest.mark.slow
 def test_unused_observer_master_port_has_no_overhead() -> None:
     """The number of frames and wake-ups is the same as without the port."""
 

@@ -60,6 +60,7 @@ async def test_oracle_lets_follower_take_over_alone(autojump_clock: MockClock) -
         assert {"/before", "/alone", "/together"} <= set(tree.nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["crash", "partition"])
 async def test_oracle_lets_leader_commit_outstanding_writes_alone(way: str, autojump_clock: MockClock) -> None:
     async with two(lone=1) as (ensemble, _):
@@ -109,6 +110,7 @@ async def test_single_voter_has_no_quorum_without_oracle_approval(autojump_clock
             await ensemble.wait_serving(leader, within_s=61)
 
 
+@pytest.mark.slow
 async def test_leader_steps_down_when_oracle_picks_other_peer(autojump_clock: MockClock) -> None:
     """Leader 2 is partitioned and the oracle picks 1: 2 steps down, 1 takes over, and 2 truncates its extra writes."""
     async with two(lone=1) as (ensemble, _):

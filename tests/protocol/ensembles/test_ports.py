@@ -1,6 +1,7 @@
 """Learner ports that another process has bound, or that have reached their connection limit."""
 
 import msgspec
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -44,6 +45,7 @@ async def test_quorum_port_permanently_in_use_is_fatal(autojump_clock: MockClock
     assert error.filename == str(quorum)
 
 
+@pytest.mark.slow
 async def test_learner_connections_are_limited(autojump_clock: MockClock) -> None:
     """A learner's slot is not freed when it identifies itself, but only when its link closes."""
     async with open_ensemble(MemoryNetwork()) as ensemble:

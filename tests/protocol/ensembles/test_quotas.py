@@ -77,6 +77,7 @@ async def test_quota_warning_is_emitted_once_a_minute(autojump_clock: MockClock)
         assert not any(it.event.refused for it in events_of(ensemble, QuotaExceeded))
 
 
+@pytest.mark.slow
 async def test_quota_stats_survive_crashes_snapshots_and_leader_changes(autojump_clock: MockClock) -> None:
     """A peer computes the same usage whether it got its tree from the log or by SNAP."""
     limits = Limits(snap_count=20, committed_log_txns_max=10)

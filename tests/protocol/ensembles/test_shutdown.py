@@ -120,7 +120,6 @@ async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: 
 @pytest.mark.parametrize(
     ("victim", "kind"), [*product([1, 3], [StateChanged, PhaseChanged, Established, Committed]), (3, Proposed)]
 )
-@pytest.mark.slow
 async def test_checker_follows_a_peer_until_its_stop_is_complete(victim, kind, autojump_clock: MockClock) -> None:
     """A cancelled task runs until its next checkpoint, so a stopping peer may still emit events and send frames."""
     async with open_ensemble(MemoryNetwork(), start=False, flush_latency_s=0.001) as ensemble:
@@ -198,6 +197,7 @@ async def test_peer_stopped_is_last_event(autojump_clock: MockClock) -> None:
         assert len(events_of(ensemble, PeerStopped)) == 1, "who loses power says nothing"
 
 
+@pytest.mark.slow
 async def test_acknowledged_writes_are_on_quorum_after_stop(autojump_clock: MockClock) -> None:
     """This holds while more writes are in flight: a stopping peer completes what it has acknowledged."""
     acked: list[str] = []

@@ -96,6 +96,7 @@ async def test_idle_childless_ttl_nodes_are_deleted(autojump_clock: MockClock) -
         assert tree.ttls == set()
 
 
+@pytest.mark.slow
 async def test_ttl_nodes_require_extended_types(autojump_clock: MockClock) -> None:
     """TTL znodes that were created while extended types were enabled are kept."""
     async with open_ensemble(MemoryNetwork(), settings=SETTINGS) as ensemble:
@@ -115,6 +116,7 @@ async def test_ttl_nodes_require_extended_types(autojump_clock: MockClock) -> No
             assert await there(client, "/mortal") == ["/mortal"]
 
 
+@pytest.mark.slow
 async def test_new_leader_continues_sweep(autojump_clock: MockClock) -> None:
     """The new leader deletes the remaining znodes in its first sweep."""
     settings = Settings(container_deletions_per_minute_max=6)

@@ -79,6 +79,7 @@ async def test_leader_crash_during_reconfig(kind: type[Event], witness: str, aut
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [MembershipProposed, MembershipChanged])
 async def test_power_loss_of_all_peers_during_reconfig(kind: type[Event], autojump_clock: MockClock) -> None:
     """Whichever configuration files each peer has, all start and agree, and none keeps a pending configuration."""
@@ -146,6 +147,7 @@ async def test_stale_pending_config_is_removed(autojump_clock: MockClock) -> Non
         assert voters(ensemble, 1) == {1, 2, 3}
 
 
+@pytest.mark.slow
 async def test_no_progress_without_quorum_of_new_config(autojump_clock: MockClock) -> None:
     """The new members are down when their configuration is proposed, and the old ones alone cannot commit."""
     network = MemoryNetwork()
@@ -214,6 +216,7 @@ async def test_crashed_designated_leader_is_replaced(autojump_clock: MockClock) 
 # Upstream's ReconfigRecoveryTest and ReconfigDuringLeaderSyncTest.
 
 
+@pytest.mark.slow
 async def test_election_requires_quorum_of_pending_config(autojump_clock: MockClock) -> None:
     """All old members start, but two of the three new ones do not, so no leader is elected."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=2, settings=SETTINGS) as ensemble:

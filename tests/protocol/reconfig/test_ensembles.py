@@ -52,6 +52,7 @@ async def test_grow_from_one_to_five_and_back(autojump_clock: MockClock) -> None
         assert len(ensemble.safety.leaders) == 1
 
 
+@pytest.mark.slow
 async def test_new_voter_immediately_raises_quorum_size(autojump_clock: MockClock) -> None:
     """Two of three voters were a quorum, but two of four are not."""
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
@@ -123,6 +124,7 @@ async def test_demote_voter_to_observer_and_back(peer: str, autojump_clock: Mock
         assert {"/a", "/b", "/c"} <= set(tree.nodes)
 
 
+@pytest.mark.slow
 async def test_add_and_remove_observer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, joiners=1, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
@@ -346,6 +348,7 @@ async def test_concurrent_reconfig_fails_with_reconfig_in_progress(autojump_cloc
             assert f"server.{second}=" in text
 
 
+@pytest.mark.slow
 async def test_uncommitted_reconfig_is_not_acknowledged(autojump_clock: MockClock) -> None:
     """A reconfiguration that its quorums do not acknowledge times out for the client, and is not partly applied."""
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:

@@ -81,6 +81,7 @@ async def test_vote_of_a_lost_server_is_ignored(command, has_served, autojump_cl
         await fleet.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upgraded", [False, True], ids=["own files", "files of 0.2.0"])
 async def test_deleted_membership_returns_neither_from_the_log_nor_from_a_removed_server(upgraded, autojump_clock):
     async with open_fleet() as fleet:
@@ -102,6 +103,7 @@ async def test_deleted_membership_returns_neither_from_the_log_nor_from_a_remove
         await fleet.check()
 
 
+@pytest.mark.slow
 async def test_second_deletion_gives_up_the_reconfiguration_that_followed_the_first(autojump_clock):
     async with open_fleet() as fleet:
         await found_reconfigured(fleet)
@@ -115,6 +117,7 @@ async def test_second_deletion_gives_up_the_reconfiguration_that_followed_the_fi
         await fleet.check()
 
 
+@pytest.mark.slow
 async def test_server_that_missed_a_later_reconfiguration_adopts_it(autojump_clock):
     async with open_fleet() as fleet:
         await found_reconfigured(fleet)
@@ -188,6 +191,7 @@ async def test_recovered_server_with_a_stale_file_names_a_remedy_that_works(auto
         await fleet.check()
 
 
+@pytest.mark.slow
 async def test_empty_server_that_adopts_a_former_servers_list_names_a_remedy_that_works(autojump_clock):
     """Without data, it cannot tell that list from a current one that its file has missed."""
     async with open_fleet() as fleet:

@@ -49,6 +49,7 @@ async def test_second_leader_steps_down_and_rejoins(restarts, autojump_clock):
             assert await client.exists("/before")
 
 
+@pytest.mark.slow
 async def test_second_leader_with_writes_stops_serving_and_keeps_them(autojump_clock):
     async with open_ensemble(MemoryNetwork(), peers=1, joiners=2, settings=SETTINGS) as ensemble:
         await grow_then_lose_first_disk(ensemble)

@@ -148,6 +148,7 @@ async def test_procedure_gives_the_fault_tolerance_of_the_new_list(procedure, or
 ROLLING = [grow, shrink, change_address, promote_observers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("procedure", sample(ROLLING, quick=[grow], long=ROLLING[1:]))
 async def test_no_link_is_reported_as_broken_between_the_restarts_of_a_slow_operator(procedure, autojump_clock):
     """``status --strict`` would fail, and the manual's rolling restart would wait for ever."""

@@ -82,6 +82,7 @@ async def test_initial_list_in_a_snapshot_counts_if_no_other_list_is_known(autoj
         assert [each.voters for each in ensemble.peers[1].former] == [set(THREE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reconfigured", [False, True])
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_disabled_followers_store_no_change_and_elect_no_second_leader(reconfigured, restarts, autojump_clock):

@@ -196,6 +196,7 @@ def test_repair_interrupted_at_each_write(length):
     at_each_write([others, others, odd], check)
 
 
+@pytest.mark.slow
 def test_id_of_a_term_without_transactions_causes_no_refusal_after_a_crash():
     """The member has served in an epoch 2 without writes, and then receives the transactions of another epoch 2."""
 
@@ -214,6 +215,7 @@ def test_id_of_a_term_without_transactions_causes_no_refusal_after_a_crash():
     at_each_write([others, others, run(0, serve_without_writes)], check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "running"), [(3, 3), (3, 2), (5, 3)])
 @pytest.mark.parametrize("leader_crashes", [False, True])
 async def test_false_alarm_costs_one_snapshot_and_no_quorum(autojump_clock, voters, running, leader_crashes):
@@ -277,6 +279,7 @@ class RecordingDisk(MemoryDisk):
         await super().write_atomic(name, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [0, 1])
 async def test_failover_writes_only_the_epoch_files_and_copies_nothing(autojump_clock, monkeypatch, writes):
     """This also holds once the oldest terms, even that of the last transaction, have lost their ids."""

@@ -174,6 +174,7 @@ def source():
         yield data_dir
 
 
+@pytest.mark.slow
 def test_restore_interrupted_at_each_step_can_be_repeated(source, tmp_path, monkeypatch):
     trio.run(back_up_directory, tmp_path / "backup", source)
     (tmp_path / "top").mkdir()

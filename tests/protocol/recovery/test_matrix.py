@@ -229,6 +229,7 @@ def test_commands_are_needed_only_where_the_runbook_says(states, order, commands
     assert [command for command, _ in play(states, order, (3,))] == commands
 
 
+@pytest.mark.slow
 def test_no_notification_has_an_empty_configuration_for_zookeeper_to_parse(monkeypatch):
     """With ``standaloneEnabled=false``, such a notification ends the thread in which ZooKeeper receives all votes."""
     sent = []

@@ -1,5 +1,6 @@
 """A fuzzy snapshot shows that every transaction in it was committed, even if ``origin`` does not record that yet."""
 
+import pytest
 import trio
 
 from tests.protocol.recovery.damage import record_offsets
@@ -31,6 +32,7 @@ async def write_twice_during_a_snapshot():
             return before, files_of(peer)
 
 
+@pytest.mark.slow
 def test_lagging_member_does_not_lead_without_a_write_that_a_member_with_a_torn_snapshot_still_has():
     # Servers 1 and 3 acknowledged both writes. Server 1 has lost the second one, and server 3 its whole disk.
     lagging, current = run(1, write_twice_during_a_snapshot)

@@ -161,6 +161,7 @@ async def test_write_on_old_connection_of_moved_session_is_rejected(kind: str, a
         assert "/late" not in tree.nodes
 
 
+@pytest.mark.slow
 async def test_hierarchical_quorum_needs_majority_of_groups(autojump_clock: MockClock) -> None:
     """Of nine peers in three groups, the right four are a quorum and the wrong five are not."""
     async with open_ensemble(MemoryNetwork(), peers=9, groups=(1, 1, 1, 2, 2, 2, 3, 3, 3)) as ensemble:
@@ -180,6 +181,7 @@ async def test_hierarchical_quorum_needs_majority_of_groups(autojump_clock: Mock
         assert {"/nine", "/four"} <= set(tree.nodes)
 
 
+@pytest.mark.slow
 async def test_abandoned_leader_proposal_is_discarded(autojump_clock: MockClock) -> None:
     """The leader logged a write without a quorum; after a full restart the others continued, and it rejoins last."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
@@ -269,6 +271,7 @@ async def test_requests_are_ordered_only_within_session(autojump_clock: MockCloc
         assert ensemble.leader() == leader
 
 
+@pytest.mark.slow
 async def test_leader_loses_quorum_with_requests_in_flight(autojump_clock: MockClock) -> None:
     """The leader steps down anyway, every request completes or fails, and the ensemble keeps serving."""
     async with open_ensemble(MemoryNetwork()) as ensemble:

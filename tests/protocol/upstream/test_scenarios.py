@@ -447,7 +447,6 @@ def exists(test: str) -> bool:
 
 
 @pytest.mark.parametrize("number", ROWS)
-@pytest.mark.slow
 def test_referenced_tests_exist(number: int) -> None:
     shown = ROWS[number].shown
     assert shown

@@ -11,6 +11,7 @@ from tests.robustness.fuzz.live import run as run_live
 # The decoders of a client's frames under hostile bytes; ``python -m tests.robustness.fuzz.decoder`` is the long run.
 
 
+@pytest.mark.slow
 def test_decoders_raise_only_documented_errors() -> None:
     run_decoders(50_000, 3)
 

@@ -239,6 +239,7 @@ async def test_standalone_survives_mutated_traffic(seed: int) -> None:
         await talk(server, seed, 150)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_ensemble_survives_mutated_traffic(seed: int) -> None:
     """The leader must cope with every request that a follower accepts and forwards."""
@@ -276,6 +277,7 @@ async def talk(server: Server, seed: int, conversations: int) -> None:
     assert await server.figure("packets_received") > conversations, "most get past the handshake"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_random_frames_after_handshake(seed: int) -> None:
     """The frames have a plausible opcode followed by a random payload."""

@@ -338,6 +338,7 @@ async def megabyte(server: Server) -> AsyncRaw:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_slow_reader_gets_backpressure() -> None:
     """Buffered replies exceed the limit by at most one; none is lost, and other clients are still served."""
@@ -357,6 +358,7 @@ async def test_slow_reader_gets_backpressure() -> None:
         await slow.assert_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_client_not_reading_watch_events_is_disconnected() -> None:
     async with running(client_outbox_bytes_max=1 << 16, client_outbox_bytes_cut=1 << 20) as server:
@@ -382,6 +384,7 @@ async def test_client_not_reading_watch_events_is_disconnected() -> None:
         assert await server.figure("watch_count") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_deeply_pipelined_reads_are_all_answered() -> None:
     async with running(client_outbox_bytes_max=1 << 16) as server:
@@ -395,6 +398,7 @@ async def test_deeply_pipelined_reads_are_all_answered() -> None:
         assert [event for event in server.seen if isinstance(event, ClientRefused)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_deeply_pipelined_writes_are_answered_in_order() -> None:
     """Requests above the in-flight limit wait in the socket."""
@@ -415,6 +419,7 @@ async def test_deeply_pipelined_writes_are_answered_in_order() -> None:
 # What a hostile client makes the server do is in proportion to what it sends. Bounds are ten times what is needed.
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_fragmented_connect_request_has_bounded_cpu_cost() -> None:
     """A connect request of the largest size, eight bytes at a time."""

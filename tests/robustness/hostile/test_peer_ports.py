@@ -305,6 +305,7 @@ async def test_only_stalled_learner_is_dropped() -> None:
         assert changes(around) == before
 
 
+@pytest.mark.slow
 async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discarded(monkeypatch) -> None:
     limit, handlers, joined = 4 << 20, {}, LearnerPort.joined
     monkeypatch.setattr(LearnerPort, "joined", lambda port, it: joined(port, handlers.setdefault(it.sid, it) and it))

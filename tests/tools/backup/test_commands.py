@@ -179,6 +179,7 @@ def test_backup_fails_when_no_member_is_reachable(tmp_path: Path) -> None:
     assert not (tmp_path / "backup").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_backup_from_peers_with_tls_and_sasl(tmp_path: Path) -> None:
     peer_tls(tmp_path, "127.0.0.1")

@@ -80,6 +80,7 @@ def test_interrupted_backup_leaves_nothing_behind(source, tmp_path, target, step
         assert not list(folder.parent.rglob("*.partial"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["free", "held", "unsupported"])
 def test_only_abandoned_backups_are_removed(source, tmp_path, monkeypatch, lock):
     def refuse(_):

@@ -101,6 +101,7 @@ def test_purge_removes_old_snapshots(tmp_path: Path) -> None:
     assert run("purge", source)[1] == "nothing to remove\n"
 
 
+@pytest.mark.slow
 def test_rotation_keeps_newest_backups_and_unrelated_files(tmp_path: Path) -> None:
     source, shelf = lay_out(OLDER, tmp_path / "a"), tmp_path / "backups"
     (shelf / "mine").mkdir(parents=True)
@@ -113,6 +114,7 @@ def test_rotation_keeps_newest_backups_and_unrelated_files(tmp_path: Path) -> No
     assert all((shelf / name / MANIFEST).is_file() for name in made[-2:])
 
 
+@pytest.mark.slow
 def test_rotation_does_not_count_damaged_backups(tmp_path: Path) -> None:
     source, shelf = lay_out(NEWEST, tmp_path / "a"), tmp_path / "backups"
     for _ in range(2):
@@ -123,6 +125,7 @@ def test_rotation_does_not_count_damaged_backups(tmp_path: Path) -> None:
     assert (code, f"{damaged}: checksum mismatch" in err, good.exists()) == (0, True, True)
 
 
+@pytest.mark.slow
 def test_rotation_keeps_backups_with_later_transactions(tmp_path: Path) -> None:
     shelf = tmp_path / "backups"
     assert run("backup", shelf, "--data-dir", lay_out(NEWEST, tmp_path / "a"), "--keep", 1)[0] == 0
@@ -130,6 +133,7 @@ def test_rotation_keeps_backups_with_later_transactions(tmp_path: Path) -> None:
     assert (code, "no backup was removed" in err, len(list(shelf.iterdir()))) == (3, True, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_cluster_id", [True, False], ids=["current manifest", "manifest of 0.1.0"])
 def test_rotation_keeps_the_backups_from_before_a_data_loss(tmp_path: Path, has_cluster_id: bool) -> None:
@@ -155,6 +159,7 @@ def test_rotation_keeps_the_backups_from_before_a_data_loss(tmp_path: Path, has_
     assert all(precious.name in each for each in warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_rotation_removes_backups_of_the_same_ensemble_that_record_no_cluster_id(tmp_path: Path) -> None:
     data_dir, shelf = tmp_path / "data", tmp_path / "backups"
@@ -169,6 +174,7 @@ def test_rotation_removes_backups_of_the_same_ensemble_that_record_no_cluster_id
     assert not older.exists()
 
 
+@pytest.mark.slow
 def test_rotation_keeps_the_new_backup_when_the_clock_was_set_back(tmp_path: Path) -> None:
     source, shelf = lay_out(NEWEST, tmp_path / "a"), tmp_path / "backups"
     assert run("backup", shelf / "29990101T000000.000Z", "--data-dir", source)[0] == 0

@@ -58,6 +58,7 @@ def worlds(size):
         yield World(states, counts=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 5])
 @pytest.mark.parametrize("asks_all", [False, True])
 async def test_status_never_denies_a_quorum_that_it_sees_serving(size, asks_all, monkeypatch, capsys):
@@ -110,6 +111,7 @@ async def read_zoo_cfg(directory, lines):
     return await checks.read_file(directory / "zoo.cfg")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 5])
 async def test_takeover_never_stops_a_server_that_the_quorum_needs(size, tmp_path, monkeypatch, autojump_clock):
     file = await read_zoo_cfg(tmp_path, next(worlds(size)).lines)
@@ -155,6 +157,7 @@ def test_address_has_the_preferred_scheme_if_the_server_offers_it(schemes, prefe
     assert found == next((Address(each, "h", 1) for each in order if each in schemes), None)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("ports", [("client",), ("secure_client",), ("client", "secure_client")])
 async def test_status_reaches_real_peers_with_and_without_tls(ports, tmp_path):

@@ -406,6 +406,7 @@ async def test_peer_without_tcp_client_port_is_unknown() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_tls_only_peer_is_queried_over_tls(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
