@@ -145,12 +145,20 @@ def prepare(machine):
 ADVICE = {PEER_KEY: "pass their configuration file", FILE_ACCESS: "is not readable|Permission denied"}
 """The pattern that a refusal matches, if that is not the name of the option."""
 
-STATE = f"""
-cat {DATA_DIR}/version-2/currentEpoch
-ls /var/backups
-cat {DATA_DIR}/version-2/log.* | grep -aoE '/(vault|created|imported)' | wc -l
-"""
-"""Prints what a refused command must not change: the epoch, the backups, and the number of paths in the log."""
+
+def count_logged_paths(servers):
+    """Return how often each server's log names the paths that the commands write."""
+    count = f"cat {DATA_DIR}/version-2/log.* | grep -aoE '/(vault|created|imported)' | wc -l"
+    return [int(each.run(count)) for each in servers]
+
+
+def read_state(servers, logged_at_start):
+    """Return what a refused command must not change: the epoch, the backups, and the number of newly logged paths.
+
+    Any one log may still lack an acknowledged write, so the longest one counts.
+    """
+    files = servers[0].run(f"cat {DATA_DIR}/version-2/currentEpoch; ls /var/backups")
+    return files, max(now - start for now, start in zip(count_logged_paths(servers), logged_at_start, strict=True))
 
 
 def run_command(machine, line, values, *awaited):
@@ -178,20 +186,22 @@ ROTATIONS = range(len(faults_of(HISTORY)))
 """Together, these give every command each of its faults."""
 
 
-def use_commands(machine, zxids, rotation):
+def use_commands(servers, zxids, rotation):
     """Run every command with the right credentials, and before that with the fault that ``rotation`` selects."""
     listed = {line.split()[0] for line, _, _ in COMMANDS} | NOT_RUN.keys()
     assert listed == set(get_command(app).commands), "add the new command to COMMANDS"
+    machine, logged_at_start = servers[0], count_logged_paths(servers)
     problems = []
     for position, (template, credentials, shown) in enumerate(COMMANDS):
         line, right = template.format(**zxids), {each: each[1] for each in credentials}
         if faults := faults_of(credentials):
             credential, value = faults[(position + rotation) % len(faults)]
             advice = ADVICE.get(credential, credential[0])
-            before = machine.run(STATE)
+            before = read_state(servers, logged_at_start)
             succeeded, output = run_command(machine, line, right | {credential: value}, shown, advice)
             has_leaked = any(secret in output for secret in SECRETS if secret not in line)
-            if succeeded or has_leaked or not re.search(advice, output) or machine.run(STATE) != before:
+            has_changed = read_state(servers, logged_at_start) != before
+            if succeeded or has_leaked or has_changed or not re.search(advice, output):
                 problems.append(f"{line}, with {credential[0]} {value}:\n{output}")
         succeeded, output = run_command(machine, line, right, shown)
         if not succeeded or shown not in output:

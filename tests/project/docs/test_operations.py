@@ -381,7 +381,7 @@ def test_operations_pages_work_in_order(rotation, tmp_path):
         reader.wait_until_ready()
         reader.check_secured(*reader.servers)
         secured.use_web_page(first, tmp_path)
-        reader.differences += secured.use_commands(first, zxids, rotation)
+        reader.differences += secured.use_commands(reader.servers, zxids, rotation)
     assert not reader.differences, "\n\n".join(reader.differences)
     for page, part in NOT_RUN:
         reader.block(part, page)
