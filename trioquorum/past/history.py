@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Literal
 
 import msgspec
-import trio
 
 from trioquorum.errors import ConfigError
 from trioquorum.offline.json_format import Json, describe_acl, describe_data, describe_kind, describe_node, mask_acls
@@ -186,7 +185,6 @@ async def _check_bounds(timeline: Timeline, first: Moment | None, last: Moment |
     """
     if first and last and (first.time_ms > last.time_ms > 0 or (first.zxid or 0) > (last.zxid or ZXID_MAX)):
         raise ConfigError("the start of the range is after its end; swap them")
-    await trio.lowlevel.checkpoint()
     if last and last.zxid is not None and await timeline.is_known_absent(last.zxid):
         raise _unknown_zxid(last.zxid)
     start = (first and first.zxid) or 0

@@ -84,7 +84,6 @@ class LogCursor:
 
         Most of a log is irrelevant to a query, and skipping is three times as fast as reading.
         """
-        await trio.lowlevel.checkpoint()
         reader, time_ms = self._reader, 0
         while reader is not None and self._file is not None and reader.stop is None:
             try:
@@ -112,7 +111,6 @@ class LogCursor:
             self._reader = FileReader(Folder(file.parent), file.name)  # type: ignore[arg-type]  # it reads only
             self._reader.at = self._offset
         reader = self._reader
-        await trio.lowlevel.checkpoint()
         try:
             batch = await reader.next_batch()
         except FileNotFoundError:
@@ -158,7 +156,6 @@ class HistoryStart(msgspec.Struct, frozen=True):
 
 
 async def _first_records(file: Path) -> list[Record]:
-    await trio.lowlevel.checkpoint()
     with suppress(CorruptLog, OSError):
         return await FileReader(Folder(file.parent), file.name).next_batch()  # type: ignore[arg-type]  # it reads only
     return []
@@ -166,7 +163,6 @@ async def _first_records(file: Path) -> list[Record]:
 
 async def zxid_at(files: Files, time_ms: int) -> int:
     """Return the zxid of the last transaction at or before ``time_ms`` (leader's clock), or 0 if all are later."""
-    await trio.lowlevel.checkpoint()
     inside: Path | None = None
     begun = 0
     for _, file in files.logs():
