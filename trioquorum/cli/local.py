@@ -33,13 +33,13 @@ from trioquorum.errors import ConfigError
 from trioquorum.portable import (
     CAN_EXEC,
     exec_command,
-    is_hangup,
+    has_terminal,
     resolve_command,
     shell_quote,
     shutdown_signals,
     start_companion,
 )
-from trioquorum.process.lifecycle import Exit, notice, print_error
+from trioquorum.process.lifecycle import Exit, next_shutdown_signal, notice, print_error
 
 if TYPE_CHECKING:
     from trioquorum.testing.zookeeper import ZooKeeper
@@ -98,18 +98,19 @@ async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path | None, lo
     """Run the ensemble until it exits or a signal arrives, and return the exit code.
 
     The first signal stops the peers cleanly, and a second one kills them. Signals are handled for as long as the
-    temporary directory exists, so that none of them leaves it behind.
+    temporary directory exists, so that none of them leaves it behind. Like a server, it ignores SIGHUP without a
+    terminal.
     """
     from trioquorum.tools.local import ensemble as local
 
     code, running, kill_now = 0, trio.CancelScope(), trio.Event()
+    terminal = has_terminal()
 
     async def handle_signals() -> None:
-        await anext(signals)
+        await next_shutdown_signal(signals, terminal=terminal)
         running.cancel(reason="signal")
-        async for number in signals:
-            if not is_hangup(number):  # A closing terminal and its shell each send a SIGHUP.
-                kill_now.set()
+        await next_shutdown_signal(signals, terminal=False)  # A closing terminal and its shell each send a SIGHUP.
+        kill_now.set()
 
     with trio.open_signal_receiver(*shutdown_signals()) as signals, ExitStack() as stack:
         directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trioquorum-")))

@@ -1,6 +1,7 @@
 """Placement of the ensembles that the command line sets up by itself."""
 
 import os
+import pty
 import secrets
 import shutil
 import signal
@@ -8,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -101,13 +103,36 @@ STOPS = {
 }
 
 
+@contextmanager
+def ensemble_process(temporary_dir, *, has_terminal):
+    """Start ``trioquorum ensemble`` in a session of its own. It handles SIGHUP even if the tests run under nohup."""
+    command = ["env", "--default-signal=HUP", f"TMPDIR={temporary_dir}", "setsid", *(["--ctty"] * has_terminal)]
+    command += [sys.executable, "-m", "trioquorum", "ensemble", "--peers", "1", "--base-port", "0"]
+    with ExitStack() as stack:
+        for descriptor in (terminal := pty.openpty()):
+            stack.callback(os.close, descriptor)
+        options = {"stdin": terminal[1], "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        process = stack.enter_context(subprocess.Popen(command, **options))
+        stack.callback(process.terminate)
+        yield process
+
+
+@pytest.mark.slow
+def test_hangup_without_a_terminal_keeps_the_ensemble_and_its_data(tmp_path):
+    with ensemble_process(tmp_path, has_terminal=False) as process:
+        next(line for line in process.stdout if "starting" in line)
+        process.send_signal(signal.SIGHUP)
+        assert any("Ctrl-C stops it" in line for line in process.stdout)
+        assert list(tmp_path.iterdir()) != []
+        process.terminate()
+        assert process.wait(60) == 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_signals_leave_nothing_behind(stop, tmp_path):
     moment, (first, *others) = STOPS[stop]
-    command = [sys.executable, "-m", "trioquorum", "ensemble", "--peers", "1", "--base-port", "0"]
-    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "start_new_session": True}
-    with subprocess.Popen(command, env=os.environ | {"TMPDIR": str(tmp_path)}, **options) as process:
+    with ensemble_process(tmp_path, has_terminal=True) as process:
         next(line for line in process.stdout if moment in line)
         peers = list(child_commands(process.pid))
         process.send_signal(first)
