@@ -40,6 +40,11 @@ async def test_several_groups_leave_other_peers_connected_and_cuts_add_up():
         assert cut_pairs(ensemble.network) == [(1, 2), (3, 4)]
 
 
+async def test_empty_dicts_select_the_default_settings_and_limits(autojump_clock):
+    async with open_ensemble(MemoryNetwork(), peers=1, settings={}, limits={}) as ensemble:
+        assert await ensemble.wait_serving() == 1
+
+
 async def test_isolated_leader_is_replaced_and_start_restarts_only_stopped_peers(autojump_clock):
     async with open_ensemble(MemoryNetwork()) as ensemble:
         old = await ensemble.wait_serving()
@@ -87,7 +92,7 @@ async def enter(*arguments, **options):
     [
         (lambda: trio.run(enter, 3), r"MemoryNetwork\(\), peers=3"),
         (lambda: trio.run(enter, MemoryNetwork), r"MemoryNetwork\(\), peers=3"),
-        (lambda: trio.run(lambda: enter(MemoryNetwork(), settings={})), r"Settings\(name=value\)"),
+        (lambda: trio.run(lambda: enter(MemoryNetwork(), settings={"tick_time_ms": 9})), r"Settings\(name=value\)"),
         (lambda: asyncio.run(enter(MemoryNetwork())), "pytest.mark.trio"),
         (lambda: asyncio.run(trioquorum.serve("data", "127.0.0.1:0")), "use trioquorum.Server"),
         (lambda: trio.run(trioquorum.serve, "data", 2181), "pass '127.0.0.1:2181'"),

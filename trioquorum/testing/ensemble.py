@@ -391,9 +391,9 @@ def _check_call(network: object, settings: object, limits: object) -> None:
             f"the first argument must be a network, not {network!r}; call open_ensemble(MemoryNetwork(), peers=3), "
             "with MemoryNetwork from trioquorum_transports.memory"
         )
-    if isinstance(settings, Mapping):
+    if settings and isinstance(settings, Mapping):
         raise TypeError("settings must not be a dict here; pass trioquorum.config.Settings(name=value)")
-    if isinstance(limits, Mapping):
+    if limits and isinstance(limits, Mapping):
         raise TypeError("limits must not be a dict here; pass trioquorum.limits.Limits(name=value)")
 
 
