@@ -6,7 +6,8 @@
     The web page in a real browser.
 ``compatibility/``
     ``interop`` runs third-party clients and Apache ZooKeeper, ``replay`` plays recorded ZooKeeper conversations,
-    ``promises`` checks the interface of earlier versions, and ``platforms`` tests installed wheels.
+    ``promises`` checks the interface of earlier versions, ``previous`` runs their own tests, and ``platforms`` tests
+    installed wheels.
 ``kit/``
     Code that several directories share, and this suite's pytest ``plugins``.
 ``project/``

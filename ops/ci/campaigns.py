@@ -24,6 +24,15 @@ INTEROP = "tests.compatibility.interop"
 PYTEST = "env CI=1 ops/test -q"
 """With ``CI`` set, a skipped test fails."""
 
+PUBLIC_TESTS = {
+    "client": ["tests/client"],
+    "fixtures": ["tests/testing"],
+    "commands": ["tests/cli", "tests/tools"],
+    "embedding": ["tests/embedding"],
+    "pages": [f"tests/project/docs/test_{name}.py" for name in ("operations", "guides", "examples", "client_calls")],
+}
+"""The tests of each area of the public interface, as paths in the previous release. The client includes the recipes."""
+
 
 @dataclass(frozen=True)
 class Step:
@@ -116,6 +125,12 @@ def zookeeper_3_10(night: Night) -> Iterator[Step]:
         yield Step(str(number), f'env ZOOKEEPER_JARS="$PWD/build/zookeeper-3.10" {command}', realtime=True)
 
 
+def previous(_night: Night) -> Iterator[Step]:
+    """The previous release's tests of the public interface, against the current product."""
+    for area in PUBLIC_TESTS:
+        yield Step(area, f"python -m tests.compatibility.previous {area}", realtime=True)
+
+
 def soak(night: Night) -> Iterator[Step]:
     """Real processes under partitions and kills."""
     for module, option, daily, full in (
@@ -150,6 +165,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "seeds": seeds,
     "lint": lint,
     "upstream": upstream,
+    "previous": previous,
     "containers": containers,
     "soak": soak,
     "ageing": ageing,
