@@ -54,6 +54,7 @@ def rewrite(request):
 @pytest.fixture(autouse=True)
 def unconfigured_log():
     """A command that runs in this process points the log at its own stderr, which is closed afterwards."""
+    yield  # The next test's module fixtures start before this fixture, so the reset must come after each test.
     log._output = log._Output()
 
 
