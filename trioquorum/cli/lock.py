@@ -65,7 +65,7 @@ def lock(
         typer.Option(
             "--once-per",
             metavar="SECONDS",
-            help="Exit silently with 0 if the command was already started within this time.",
+            help="For this long after a start, later calls exit silently with 0.",
             min=1,
             max=WAIT_S_MAX,
             callback=_refuse_nan,

@@ -214,6 +214,11 @@ def test_watchdog_of_a_killed_waiter_exits(wrappers):
 # --once-per
 
 
+def test_missing_program_does_not_use_up_the_period(wrappers):
+    assert wrappers.run(*ONCE, "--", "no-such-program")[0] == 127
+    assert wrappers.run(*ONCE, "--", "echo", "ran") == (0, "ran\n", "")
+
+
 @pytest.mark.slow
 def test_waiters_leave_silently_as_soon_as_the_first_one_has_started(wrappers):
     with Lock(wrappers.client, PATH):

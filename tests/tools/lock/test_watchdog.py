@@ -92,6 +92,13 @@ def test_stopped_child_that_outlives_the_command_cleans_up(stack):
     assert command.output.read() == "clean\n"
 
 
+def test_child_that_writes_the_output_may_finish(stack):
+    command = Supervised(stack, "(sleep 0.05; echo written) & exit 3")
+    command.start(1000)
+    assert command.reports()[Message.ENDED] == [3]
+    assert command.output.read() == "written\n"
+
+
 def test_child_in_another_process_group_gets_sigterm(stack):
     child = "trap 'echo clean; exit' TERM; echo; for i in $(seq 200); do sleep 0.05; done 2>/dev/null"
     command = Supervised(stack, f"timeout 100 sh <<'END'; echo done\n{child}\nEND")

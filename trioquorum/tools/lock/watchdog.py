@@ -12,7 +12,7 @@ event                                 SIGTERM  SIGKILL
 ====================================  =======  ==========================================
 only the grace period is left         at once  at the end of the lease
 the wrapper dies                      at once  at the end of the lease
-the command ends and leaves children  at once  after the grace period, within the lease
+the command ends and leaves children  soon     after the grace period, within the lease
 ====================================  =======  ==========================================
 
 A *stray* is a descendant of the command that has left the group but not the session, as GNU ``timeout`` does. On Linux,
@@ -44,6 +44,9 @@ TOKEN_VARIABLE: Final = "TRIOQUORUM_FENCING_TOKEN"
 
 POLL_S: Final = 0.5
 """The longest sleep while a command runs. No timer reports that the machine has resumed from a suspend."""
+
+LINGER_S: Final = 1.0
+"""How long the children of an ended command may finish by themselves, as ``tee`` does in ``exec > >(tee log)``."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -78,6 +81,7 @@ class Watchdog:
         self._is_signalled = False
         self._group: int | None = None
         self._status: int | None = None
+        self._lingers_until = math.inf
         self._is_aborted = False  # SIGTERM was sent while the command was still running.
         self._kill_at = math.inf  # finite once SIGTERM has been sent
         self._child_events, writer = os.pipe()
@@ -188,13 +192,15 @@ class Watchdog:
                     self._channel.send(Message.SUSPENDED, os.WSTOPSIG(child[1]))
                 elif child[0] == group:
                     self._status = os.waitstatus_to_exitcode(child[1])
+                    self._lingers_until = elapsed_s() + LINGER_S
         except ChildProcessError:
             has_children = False  # Orphans are adopted, so no stray is left either.
         if self._status is None:
             return False
         if not signal_group(group, 0) and not (has_children and find_strays(group, os.getpid())):
             return True
-        self._terminate(group, elapsed_s() + self._grace_s)
+        if elapsed_s() >= self._lingers_until or self._is_aborted or self._channel.is_closed or self._is_lease_ending:
+            self._terminate(group, elapsed_s() + self._grace_s)
         return False
 
     def _terminate(self, group: int, kill_at: float) -> None:

@@ -227,7 +227,7 @@ class Wrapper:
             is_due = await lease.take(holder, self._job.period_s)
             yield is_due
         finally:
-            if is_due and not self._command.is_started:
+            if is_due and (not self._command.is_started or self._command.exec_errno):
                 with trio.move_on_after(PERIOD_TIMEOUT_S, shield=True), suppress(RequestFailed, TimedOut, ValueError):
                     await lease.give_up(holder)
 
