@@ -104,10 +104,13 @@ def lint(night: Night) -> Iterator[Step]:
 
 
 def newest(night: Night) -> Iterator[Step]:
-    """The quick and slow tests on the newest Python. CI runs a third of the quick ones there."""
+    """The quick and slow tests and the asyncio idioms on the newest Python. CI runs only a sample there."""
     for number in night.slices(4):
         options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
         yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
+        idioms = "-m realtime -k 'test_lost_locks and (asyncio or uvloop)'"
+        command = f"env CI=1 ops/ci/newest -q --numprocesses=0 --nightly --slice={number}/4 {idioms}"
+        yield Step(f"lost locks {number}", command, realtime=True)
 
 
 def upstream(night: Night) -> Iterator[Step]:

@@ -15,6 +15,7 @@ A block that holds a lock therefore passes through three states:
 """
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -29,6 +30,9 @@ from trioquorum.runtime import loops
 REPEAT_INTERVAL_S: Final = 0.25
 REPEATS_PER_INTERVAL_MAX: Final = 8
 """Consecutive awaits that are cancelled at once. The limit keeps a loop that swallows them all from spinning."""
+GROUP_TURNS: Final = 8
+"""Turns of the event loop that a task group's children get before the first cancellation. Whatever loses the lock often
+fails a child too, and from Python 3.13 a group with a failed child repeats a cancellation, which interrupts cleanup."""
 
 
 class OneShotScope:
@@ -49,6 +53,7 @@ class OneShotScope:
         self._timer: asyncio.TimerHandle | None = None  # set once the block is told to stop
         self._has_seen_loss = self._is_overdue = self._has_warned = False
         self._repeats_left = 0
+        self._group_turns_left = GROUP_TURNS
         self._exempt_errors: list[BaseException] = []
         self._task_groups: set[object] = set()  # those that the task has waited for while a scope was cancelled
 
@@ -79,11 +84,19 @@ class OneShotScope:
             self._deliver(task)
             loops.call_after_step(task, self._follow_task)
 
+    def _deliver_if_open(self) -> None:
+        if (task := self._task) is not None and not task.done():
+            self._deliver(task)
+
     def _deliver(self, task: asyncio.Task[Any]) -> None:
         if task is asyncio.current_task():  # A running task cannot be inspected.
             return
         if (group := loops.find_awaited_task_group(task)) is not None and not _handles_cancellation(task):
             self._task_groups.add(group)
+            if not self._interrupted and self._group_turns_left and sys.version_info >= (3, 13):
+                self._group_turns_left -= 1
+                task.get_loop().call_soon(self._deliver_if_open)
+                return
         if not self._interrupted and self._may_interrupt(task):
             interrupted = [each for each in self._stack if not each._interrupted]
             for each in interrupted:
