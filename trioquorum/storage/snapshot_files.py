@@ -117,8 +117,8 @@ async def write_snapshot(
 ) -> int:
     """Durably write a fuzzy snapshot of ``tree``, and return the zxid in its name.
 
-    For ``exact`` see ``snapshot_chunks``. ``before_rename`` is awaited once all is written; if it raises, no file
-    is left.
+    For ``exact`` see ``snapshot_chunks``. ``before_rename`` is awaited once the tree is serialised; if it raises, no
+    file is left.
 
     Raises:
         DiskFailed: the write failed; no partial file is left.
