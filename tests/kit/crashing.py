@@ -147,6 +147,7 @@ class _CrashingStream(disk_module._StreamFile):
     async def write(self, chunk: bytes) -> None:
         await super().write(chunk)
         if _doing.get() == "snapshot":
+            await self.drain()  # The crash must leave a partial file, even of a snapshot that is smaller than a piece.
             _orders.reached("snapshot.writing")
 
 
