@@ -162,7 +162,7 @@ def checksums_of_the_log_not_looked_at(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("disk-format §5", "a vote matches the disk", kinds=("crash", "stop", "crash_all"), seeds=6)
 def log_not_replayed_at_start(patch: pytest.MonkeyPatch) -> None:
-    async def nothing(self: TxnLog, zxid: int, skip: object = None) -> LogReader:
+    async def nothing(self: TxnLog, zxid: int, skip: object = None, **_: object) -> LogReader:
         await trio.lowlevel.checkpoint()
         return LogReader(self.disk, [], {}, zxid, with_predecessor=False)
 
