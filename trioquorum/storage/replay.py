@@ -46,7 +46,7 @@ class Replayer:
             digests.set_exact_from(log.last_zxid)
         missed = set(loaded.skipped)
         count = size = 0
-        async for batch in await log.read_after(loaded.zxid):
+        async for batch in await log.read_after(loaded.zxid, read_ahead=True):
             if check is not None:
                 check.check_batch(batch)
             batch_bytes = sum(len(payload) for _, payload in batch)

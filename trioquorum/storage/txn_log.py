@@ -57,6 +57,8 @@ from trioquorum.wire.zxid import zxid_counter
 
 CHUNK_BYTES: Final = 64 << 10
 """Small enough that parsing a chunk of small records blocks the event loop for about a millisecond."""
+READ_AHEAD_BYTES: Final = 1 << 20
+"""The size of the reads in recovery and replay. Each read waits for a thread, which is too slow for every chunk."""
 SCAN_BYTES: Final = 1 << 20
 """The size of the reads that verify the preallocated zeros."""
 _ZEROS: Final = bytes(SCAN_BYTES)
@@ -73,9 +75,13 @@ class FileReader:
 
     ``at`` is the offset after the last record read. ``before`` is the preceding zxid from the header (0 if absent),
     available after the first read. ``data_end`` is the offset after the last non-zero byte of a torn tail.
+
+    With ``read_ahead``, one read fetches the data of several batches, so the file must not change meanwhile.
     """
 
-    def __init__(self, disk: Disk, name: str, size: int | None = None, start: int = 0) -> None:
+    def __init__(
+        self, disk: Disk, name: str, size: int | None = None, start: int = 0, *, read_ahead: bool = False
+    ) -> None:
         self.name = name
         self.at = max(start, len(HEADER))
         self._reads_header = not start
@@ -85,6 +91,9 @@ class FileReader:
         self._disk = disk
         self._size = size
         self._bytes_needed = 0
+        self._read_bytes = READ_AHEAD_BYTES if read_ahead else 0
+        self._buffer = b""
+        self._buffer_at = 0
 
     async def next_batch(self) -> list[Record]:
         """Return the next records. The list is empty only at the end of the file, where ``stop`` is END or TORN.
@@ -97,7 +106,7 @@ class FileReader:
         while self.stop is None:
             base = 0 if self.at == len(HEADER) else self.at // SECTOR_BYTES * SECTOR_BYTES
             wanted = max(CHUNK_BYTES, self._bytes_needed + SECTOR_BYTES)
-            data = await self._disk.read_at(self.name, base, min(wanted, self._size - base))
+            data = await self._read(base, wanted, self._size)
             found: list[Record] = []
             is_first = self._reads_header and self.at == len(HEADER)
             try:
@@ -124,6 +133,18 @@ class FileReader:
                 await self._check_tail(base, data)
         await trio.lowlevel.checkpoint()
         return []
+
+    async def _read(self, at: int, size: int, file_size: int) -> bytes:
+        """Return ``size`` bytes from offset ``at``; fewer only at the end of the file. ``at`` must never decrease."""
+        start = at - self._buffer_at
+        if start + size <= len(self._buffer):
+            await trio.lowlevel.checkpoint()
+            return self._buffer[start : start + size]
+        self._buffer = b""
+        data = await self._disk.read_at(self.name, at, min(max(size, self._read_bytes), file_size - at))
+        if len(data) > size:
+            self._buffer, self._buffer_at = data, at
+        return data[:size]
 
     def _check_name(self, first: int) -> None:
         """Compare the file's name with its ``first`` zxid. Only a reused header-only file begins after its name."""
@@ -197,11 +218,13 @@ class LogReader:
         *,
         with_predecessor: bool,
         skip: FileOffset = ("", 0),
+        read_ahead: bool = False,
     ) -> None:
         """Read the records after ``zxid``; ``with_predecessor`` adds the newest record at or before it.
 
-        ``skip`` is a position before which there is no wanted record.
+        ``skip`` is a position before which there is no wanted record. For ``read_ahead`` see ``FileReader``.
         """
+        self._read_ahead = read_ahead
         self._skip = skip
         self._disk = disk
         self._files = list(reversed(files))
@@ -222,7 +245,7 @@ class LogReader:
                     break
                 name = self._files.pop()
                 start = self._skip[1] if name == self._skip[0] else 0
-                self._file = FileReader(self._disk, name, self._sizes.get(name), start)
+                self._file = FileReader(self._disk, name, self._sizes.get(name), start, read_ahead=self._read_ahead)
             batch = await self._file.next_batch()
             last = self._held[-1][0] if self._held else self._last
             if not batch:
@@ -332,7 +355,7 @@ class TxnLog:
         return self.last_zxid
 
     async def _read_file(self, name: str) -> FileReader:
-        reader = FileReader(self.disk, name)
+        reader = FileReader(self.disk, name, read_ahead=True)
         while batch := await reader.next_batch():
             self.last_zxid, self.last_record = batch[-1][0], batch[-1]
         return reader
@@ -356,19 +379,26 @@ class TxnLog:
         first = sum(1 for start, _ in files[1:] if start <= zxid)
         return [name for _, name in files[first:]]
 
-    async def read_after(self, zxid: int, skip: FileOffset = ("", 0)) -> LogReader:
-        """Return a reader for all durable records after ``zxid``, which must continue from it without a gap."""
-        return await self._reader(zxid, with_predecessor=False, skip=skip)
+    async def read_after(self, zxid: int, skip: FileOffset = ("", 0), *, read_ahead: bool = False) -> LogReader:
+        """Return a reader for all durable records after ``zxid``, which must continue from it without a gap.
+
+        ``read_ahead`` is faster, but the log must not be truncated while the reader is in use.
+        """
+        return await self._reader(zxid, with_predecessor=False, skip=skip, read_ahead=read_ahead)
 
     async def read_from(self, zxid: int) -> LogReader:
         """Return a reader for the newest record at or before ``zxid``, if any, and all later durable records."""
         return await self._reader(zxid, with_predecessor=True)
 
-    async def _reader(self, zxid: int, *, with_predecessor: bool, skip: FileOffset = ("", 0)) -> LogReader:
+    async def _reader(
+        self, zxid: int, *, with_predecessor: bool, skip: FileOffset = ("", 0), read_ahead: bool = False
+    ) -> LogReader:
         files = await self.files_from(zxid)
         sizes = self._sizes()
         begun = [name for name in files if sizes.get(name) != 0]
-        return LogReader(self.disk, begun, sizes, zxid, with_predecessor=with_predecessor, skip=skip)
+        return LogReader(
+            self.disk, begun, sizes, zxid, with_predecessor=with_predecessor, skip=skip, read_ahead=read_ahead
+        )
 
     @property
     def _size(self) -> int:
