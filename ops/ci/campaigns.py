@@ -24,6 +24,15 @@ INTEROP = "tests.compatibility.interop"
 PYTEST = "env CI=1 ops/test -q"
 """With ``CI`` set, a skipped test fails."""
 
+PUBLIC_TESTS = {
+    "client": ["tests/client"],
+    "fixtures": ["tests/testing"],
+    "commands": ["tests/cli", "tests/tools"],
+    "embedding": ["tests/embedding"],
+    "pages": [f"tests/project/docs/test_{name}.py" for name in ("operations", "guides", "examples", "client_calls")],
+}
+"""The tests of each area of the public interface, as paths in the previous release. The client includes the recipes."""
+
 
 @dataclass(frozen=True)
 class Step:
@@ -95,10 +104,13 @@ def lint(night: Night) -> Iterator[Step]:
 
 
 def newest(night: Night) -> Iterator[Step]:
-    """The quick and slow tests on the newest Python. CI runs a third of them there."""
+    """The quick and slow tests and the asyncio idioms on the newest Python. CI runs only a sample there."""
     for number in night.slices(4):
         options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
         yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
+        idioms = "-m realtime -k 'test_lost_locks and (asyncio or uvloop)'"
+        command = f"env CI=1 ops/ci/newest -q --numprocesses=0 --nightly --slice={number}/4 {idioms}"
+        yield Step(f"lost locks {number}", command, realtime=True)
 
 
 def upstream(night: Night) -> Iterator[Step]:
@@ -114,6 +126,12 @@ def zookeeper_3_10(night: Night) -> Iterator[Step]:
     for number in night.slices(2):
         command = f"{PYTEST} --nightly --randomly-seed={night.seed} --slice={number}/2 {files}"
         yield Step(str(number), f'env ZOOKEEPER_JARS="$PWD/build/zookeeper-3.10" {command}', realtime=True)
+
+
+def previous(_night: Night) -> Iterator[Step]:
+    """The previous release's tests of the public interface, against the current product."""
+    for area in PUBLIC_TESTS:
+        yield Step(area, f"python -m tests.compatibility.previous {area}", realtime=True)
 
 
 def soak(night: Night) -> Iterator[Step]:
@@ -155,6 +173,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "seeds": seeds,
     "lint": lint,
     "upstream": upstream,
+    "previous": previous,
     "containers": containers,
     "soak": soak,
     "ageing": ageing,
