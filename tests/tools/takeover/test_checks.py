@@ -265,3 +265,16 @@ def test_four_letter_responses_identify_implementation() -> None:
 def test_down_server_is_replaced_first() -> None:
     servers = [server(1), server(2, kind=None, role="", silent="does not answer"), server(3, "leader")]
     assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [2, 1, 3]
+
+
+@pytest.mark.parametrize("script", ["java.env", "zookeeper-env.sh"])
+async def test_return_names_the_options_that_zookeeper_may_not_read(tmp_path, script):
+    options = "-Xmx1g -Dzookeeper.audit.enable=true -Dzookeeper.superUser=boss -Dzookeeper.enforceQuota=true"
+    path = file(tmp_path, "enforceQuota=true")
+    assert Survey([await read_file(path)], "ZooKeeper").remarks() == [admission.UNCHECKED]
+    (tmp_path / script).write_text(f'SERVER_JVMFLAGS="{options}"')
+    files = [await read_file(path)]
+    note, _ = Survey(files, "ZooKeeper").remarks()
+    assert "gets them: zookeeper.audit.enable, zookeeper.superUser; " in note
+    assert "boss" not in note
+    assert Survey(files, "trioquorum").remarks() == [admission.UNCHECKED]

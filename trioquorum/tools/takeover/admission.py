@@ -35,7 +35,7 @@ UNCHECKED_OPTIONS: Final = (
 
 UNCHECKED: Final = (
     f"these protections cannot be checked if they are set only on a command line: {', '.join(UNCHECKED_OPTIONS)}; "
-    "put all -D options into the java.env beside each zoo.cfg, which the old and the new servers read"
+    "copy all -D options into the java.env beside each zoo.cfg, which trioquorum reads"
 )
 
 
