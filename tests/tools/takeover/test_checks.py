@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
-from tests.kit.certificates import peer_sasl, peer_tls
+from tests.kit.certificates import Authority, peer_sasl, peer_tls
 from trioquorum.tools.backup.archive import Counts
 from trioquorum.tools.takeover import admission, checks
 from trioquorum.tools.takeover.checks import (
@@ -278,3 +278,14 @@ async def test_return_names_the_options_that_zookeeper_may_not_read(tmp_path, sc
     assert "gets them: zookeeper.audit.enable, zookeeper.superUser; " in note
     assert "boss" not in note
     assert Survey(files, "trioquorum").remarks() == [admission.UNCHECKED]
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "tls"])
+@pytest.mark.parametrize("client_auth", ["need", "none"])
+async def test_certificate_requirement_is_named_if_only_the_plain_port_is_probed(tmp_path, scheme, client_auth):
+    ca = Authority(tmp_path)
+    stores = f"ssl.keyStore.location={ca.issue('server.pem')}", f"ssl.trustStore.location={ca.file}"
+    path = file(tmp_path, "secureClientPort=2281", f"ssl.clientAuth={client_auth}", *stores)
+    probed = server(1, member=Member(id=1, host="h1", client=Address(scheme, "h1", 2281)))
+    is_named = any("ssl.clientAuth cannot be checked" in line for line in remarks([probed], [await read_file(path)]))
+    assert is_named == (scheme == "tcp" and client_auth == "need")

@@ -17,9 +17,8 @@ from tests.kit.command_line import run
 from tests.kit.launcher import free_ports, java_missing, write_zoo_cfg
 from tests.kit.samples import sample
 from tests.tools.takeover.secured import SASL_PROVIDER, Credentials, SecuredServer, write_java_env
-from trioquorum.config.zookeeper.entries import GUARDS, key_of_option
+from trioquorum.config.zookeeper.entries import GUARDS
 from trioquorum.config.zookeeper.keys import PROTECTIONS as UNSUPPORTED
-from trioquorum.config.zookeeper.properties import Entry
 from trioquorum.config.zookeeper.security import JAAS_FILE, PEER_SECURITY, SECURITY
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.tools.takeover.admission import UNCHECKED_OPTIONS
@@ -109,7 +108,7 @@ def judge(protection, file, arguments):
         return REFUSED if is_about_it else None, out + err
     if protection.setting and attrgetter(protection.setting)(load_zoo_cfg(file)[0]) == protection.value:
         return CARRIED, out
-    patterns = out.partition("only on a command line: ")[2].partition(";")[0].split(", ")
+    patterns = out.partition("on its command line: ")[2].partition(";")[0].split(", ")
     return NAMED if all(is_named(key, patterns) for key in protection.keys) else None, out
 
 
@@ -161,11 +160,11 @@ def test_no_protection_is_lost_silently(tmp_path, name, source):
 
 
 def test_every_protective_option_is_probed_or_named():
+    """This includes the keys that ZooKeeper reads only from ``zoo.cfg``, since a new server may override them."""
     probed = {"sessionRequireClientSASLAuth", "enforce.auth.enabled"}
     only_weakening = {"allowSaslFailedClients", "letAnySaslUserDoX"}
-    for key in {*GUARDS, *UNSUPPORTED, *SECURITY, *PEER_SECURITY} - probed - only_weakening:
-        is_option = any(key_of_option(Entry(name, "true", "test"), []) for name in (key, f"zookeeper.{key}"))
-        assert is_named(key, UNCHECKED_OPTIONS) or not is_option, key
+    for key in sorted({*GUARDS, *UNSUPPORTED, *SECURITY, *PEER_SECURITY} - probed - only_weakening):
+        assert is_named(key, UNCHECKED_OPTIONS), key
 
 
 @pytest.mark.realtime

@@ -29,12 +29,17 @@ UNCHECKED_OPTIONS: Final = (
     *("superUser*", "*AuthenticationProvider.*", "authProvider.*", "enforce.auth.schemes", "skipACL", "fips-mode"),
     *("ensembleAuthName", "sasl.*", "kerberos.*", "security.auth_to_local", "java.security.*"),
     *("ssl.*", "client.*", "jdk.tls.*", "admin.*", "4lw.commands.whitelist", "audit.enable"),
-    *("enforceQuota", "maxCnxns", "*throttle*", "*.autocreate"),
+    *("enforceQuota", "maxCnxns", "maxClientCnxns", "*throttle*", "*.autocreate"),
+    *("quorum.auth.*", "sslQuorum*", "portUnification"),
 )
-"""Patterns for the protective JVM options whose loss the probes do not always notice."""
+"""Patterns for the protective settings whose loss the probes do not always notice.
+
+ZooKeeper reads some of them only from ``zoo.cfg``, but ``--set`` can override any of them on a trioquorum server.
+"""
 
 UNCHECKED: Final = (
-    f"these protections cannot be checked if they are set only on a command line: {', '.join(UNCHECKED_OPTIONS)}; "
+    "these protections cannot be checked if an old or a new server sets or overrides them on its command line: "
+    f"{', '.join(UNCHECKED_OPTIONS)}; "
     "copy all -D options into the java.env beside each zoo.cfg, which trioquorum reads"
 )
 
