@@ -43,6 +43,10 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
         start(1)
         start(2)
         wait_for_status(warns=False)
+        for sid in (2, 3):
+            mistyped = f"server.{sid}=127.0.0.1:{quorum[2]}:{election[2]};{secure[2]}"
+            code, _, error = run("members", "--add", mistyped, *where, "--wait", "60")
+            assert (code, "put ;; before a TLS address" in error) == (2, True), error
         add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}")
         wait_for_status(warns=True)
         wait_until("the log has the warning", lambda: group.servers[2].output().count(warning) == 1)

@@ -60,6 +60,7 @@ def test_standalone_server_has_no_members():
         (["--add", "server.4=127.0.0.1:1:2", "--add", "server.4=127.0.0.1:3:4"], 2, "member 4 is specified twice"),
         (["--version", "5"], 2, "applies to a change"),
         (["--remove", "2", "--remove", "3", "--add", "server.4=127.0.0.1:1:2;3"], 1, "--remove in the same command"),
+        (["--add", "server.4=127.0.0.1:1:2;3;127.0.0.1:3"], 2, "3 is a TLS port"),
         (["--add", "garbage"], 1, "each --add must be like"),
     ],
 )

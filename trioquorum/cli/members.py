@@ -20,7 +20,7 @@ from trioquorum.embedding.addresses import uses_shared_ports
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.wire.zxid import hexadecimal
 from trioquorum.zab.quorum import QuorumConfig
-from trioquorum.zab.reconfig import parse_config
+from trioquorum.zab.reconfig import parse_config, parse_member
 
 _REFUSALS: Final = {
     Code.NOAUTH: "reconfiguration needs a superuser, or the WRITE permission on /zookeeper/config",
@@ -74,12 +74,33 @@ async def _reconfigure(client: Client, add: list[str], remove: list[int], versio
         raise ConfigError("this is an embedded cluster; restart its instances with a new members argument of cluster()")
     if unknown := [each for each in remove if each not in known.members]:
         raise OperationRefused(Code.NONODE, "", f"{unknown[0]} is not a member; `trioquorum members` lists the ids")
+    for line in ",".join(add).split(","):
+        _reject_plain_address_on_tls_port(line, known)
     try:
         return (await client.reconfig(add, remove, from_config=-1 if version is None else version))[0]
     except RequestFailed as error:
         if error.code in _REFUSALS:
             raise OperationRefused(error.code, "", _REFUSALS[error.code]) from None
         raise RequestFailed(error.code, client.chroot + "/zookeeper/config") from None
+
+
+def _reject_plain_address_on_tls_port(line: str, known: QuorumConfig) -> None:
+    """Refuse a server line whose plain port is a TLS port, because the server could not bind both at its next start.
+
+    A line without a TLS address leaves the server with the TLS port of its own file. That file cannot be read from
+    here, so the port is taken to be one of those that the ``known`` members have.
+    """
+    try:
+        added = parse_member(0, line.partition("=")[2])
+    except ConfigError:
+        return  # The servers reject a malformed line.
+    port = (added.client or "").rpartition(":")[2]
+    secure = [added.secure_client] if added.secure_client else [it.secure_client for it in known.members.values()]
+    if any(each and each.endswith(f":{port}") for each in secure):
+        raise ConfigError(
+            f"--add {line.strip()}: {port} is a TLS port, but an address after one semicolon is a plain port; "
+            "put ;; before a TLS address, or choose a different plain port"
+        )
 
 
 def _print(config: QuorumConfig) -> None:
