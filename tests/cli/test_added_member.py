@@ -55,6 +55,13 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
         wait_until("the restart repeats the warning", lambda: group.servers[2].output().count(warning) == 2)
         wait_for_status(warns=True)
 
+        remedy = re.findall(r"members --add '(.*?)'", run("status", "--json", *where)[1])[0]
+        assert remedy == f"server.2=127.0.0.1:{quorum[2]}:{election[2]}:participant;;127.0.0.1:{secure[2]}"
+        add(remedy)
+        wait_for_status(warns=False)
+        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}")
+        wait_for_status(warns=True)
+
         (documented,) = re.findall(r"`(server\.4=\S*;;\S*)`", PAGE.read_text())
         own = {
             "server.4": "server.2",

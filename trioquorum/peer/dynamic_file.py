@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from trioquorum.config import ServerConfig
 from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members, may_be_edited
@@ -88,7 +89,7 @@ class ConfigFiles:
         reason = f"the file is stale: {_RISK}; {describe_override(self._config, committed)}"
         self._events.emit(MembershipKept(version=committed.version, file=str(self._source.path), reason=reason))
 
-    def describe_plain_port(self, clients: tuple[Address, ...]) -> str:
+    def describe_plain_port(self, clients: tuple[Address, ...], committed: QuorumConfig) -> str:
         """Return a warning if ``clients`` has a plain address although the files had none, or else an empty string."""
         plain = [each for each in clients if each.scheme in _PLAIN_SCHEMES]
         if (
@@ -97,14 +98,18 @@ class ConfigFiles:
             or any(it.scheme in _PLAIN_SCHEMES for it in self._config.client_addresses)
         ):
             return ""
+        member = self._with_host_names(committed).members.get(self._config.my_id) or self._config.member()
+        secure = next((str(each) for each in clients if each.scheme == "tls"), "tls://HOST:PORT")
+        tls_only = structs.replace(member, client=None, secure_client=member.secure_client or secure)
+        line = QuorumConfig([tls_only]).text().splitlines()[0]
         return (
             f"serves clients without TLS at {plain[0]}, which comes from a reconfiguration and not from its file; for "
-            f"TLS only, run `trioquorum members --add 'server.{self._config.my_id}=HOST:2888:3888;;HOST:2281'`"
+            f"TLS only, run `trioquorum members --add '{line}'`"
         )
 
-    def warn_if_plain_port(self, clients: tuple[Address, ...]) -> None:
+    def warn_if_plain_port(self, clients: tuple[Address, ...], committed: QuorumConfig) -> None:
         """Log ``describe_plain_port`` once for each plain address that a reconfiguration gives this peer."""
-        previous, self._plain_port_warning = self._plain_port_warning, self.describe_plain_port(clients)
+        previous, self._plain_port_warning = self._plain_port_warning, self.describe_plain_port(clients, committed)
         if self._plain_port_warning not in ("", previous):
             log_line("warning", f"server {self._config.my_id} {self._plain_port_warning}")
 

@@ -36,7 +36,7 @@ class ProblemMonitor:
                 f"{members.committed.version:#x} outranks them; update the file, or change the membership with "
                 "`trioquorum members`"
             )
-        if plain_port := members.files.describe_plain_port(members.addresses.my_client_addresses()):
+        if plain_port := members.files.describe_plain_port(members.addresses.my_client_addresses(), members.committed):
             yield plain_port
         if not self._mesh.is_listening:
             yield f"cannot bind its election port {members.addresses.my_election_address()}"

@@ -253,7 +253,7 @@ class Members:
         elections.mesh.set_my_address(self.addresses.my_election_address())
         elections.set_configs(self.committed, self.last_seen, self.former)
         ports.set_addresses(self.addresses.my_client_addresses())
-        self.files.warn_if_plain_port(self.addresses.my_client_addresses())
+        self.files.warn_if_plain_port(self.addresses.my_client_addresses(), self.committed)
 
     def write_config_znode(self, tree: DataTree) -> None:
         """Write the committed configuration to ``/zookeeper/config``, unless the znode already has it.
