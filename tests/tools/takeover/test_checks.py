@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
-from tests.kit.certificates import peer_sasl, peer_tls
+from tests.kit.certificates import Authority, peer_sasl, peer_tls
 from trioquorum.tools.backup.archive import Counts
 from trioquorum.tools.takeover import admission, checks
 from trioquorum.tools.takeover.checks import (
@@ -265,3 +265,27 @@ def test_four_letter_responses_identify_implementation() -> None:
 def test_down_server_is_replaced_first() -> None:
     servers = [server(1), server(2, kind=None, role="", silent="does not answer"), server(3, "leader")]
     assert [each.member.id for each in replacement_order(servers, "trioquorum")] == [2, 1, 3]
+
+
+@pytest.mark.parametrize("script", ["java.env", "zookeeper-env.sh"])
+async def test_return_names_the_options_that_zookeeper_may_not_read(tmp_path, script):
+    options = "-Xmx1g -Dzookeeper.audit.enable=true -Dzookeeper.superUser=boss -Dzookeeper.enforceQuota=true"
+    path = file(tmp_path, "enforceQuota=true")
+    assert Survey([await read_file(path)], "ZooKeeper").remarks() == [admission.UNCHECKED]
+    (tmp_path / script).write_text(f'SERVER_JVMFLAGS="{options}"')
+    files = [await read_file(path)]
+    note, _ = Survey(files, "ZooKeeper").remarks()
+    assert "gets them: zookeeper.audit.enable, zookeeper.superUser; " in note
+    assert "boss" not in note
+    assert Survey(files, "trioquorum").remarks() == [admission.UNCHECKED]
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "tls"])
+@pytest.mark.parametrize("client_auth", ["need", "none"])
+async def test_certificate_requirement_is_named_if_only_the_plain_port_is_probed(tmp_path, scheme, client_auth):
+    ca = Authority(tmp_path)
+    stores = f"ssl.keyStore.location={ca.issue('server.pem')}", f"ssl.trustStore.location={ca.file}"
+    path = file(tmp_path, "secureClientPort=2281", f"ssl.clientAuth={client_auth}", *stores)
+    probed = server(1, member=Member(id=1, host="h1", client=Address(scheme, "h1", 2281)))
+    is_named = any("ssl.clientAuth cannot be checked" in line for line in remarks([probed], [await read_file(path)]))
+    assert is_named == (scheme == "tcp" and client_auth == "need")
