@@ -8,6 +8,7 @@ import pytest
 import trio
 
 import trioquorum
+from trioquorum.client import Client, blocking
 from trioquorum.errors import ConfigError
 from trioquorum.runtime.misplaced_names import HOMES
 from trioquorum.testing import ZooKeeper, open_ensemble
@@ -99,6 +100,9 @@ async def enter(*arguments, **options):
         (lambda: trioquorum.cluster(1, [1, 2, 3], "data"), "a string like"),
         (lambda: trioquorum.cluster("127.0.0.1:1", 3, "data"), "a list of addresses"),
         (lambda: trioquorum.cluster("127.0.0.1:1", ["127.0.0.1:1"], "data").create("/a"), "gives the client"),
+        (lambda: Client("127.0.0.1:2181"), "connect_tcp.*trioquorum.client.blocking"),
+        (lambda: blocking.Lock("/locks/a", blocking.Client()), "pass the client first"),
+        (lambda: blocking.Lock(Client(None), "/locks/a"), "use trioquorum.client.recipes"),
         (lambda: ZooKeeper("127.0.0.1:2181"), "trioquorum.client"),
         (lambda: ZooKeeper(settings="peers.toml"), "must be a dict"),
         (lambda: ZooKeeper(settings={"limits": 5}), "limits must be a dict"),

@@ -31,7 +31,8 @@ class _Recipe(Generic[R]):
 
     def __init__(self, client: Client, create: Callable[[AsyncClient], R]) -> None:
         if not isinstance(client, Client):
-            advice = "for the async client use trioquorum.client.recipes"
+            is_async = isinstance(client, AsyncClient)
+            advice = "for the async client use trioquorum.client.recipes" if is_async else "pass the client first"
             raise TypeError(f"{type(self).__name__} needs a blocking client, not {client!r}; {advice}")
         self._client = client
         self._shared = client._shared
