@@ -82,7 +82,10 @@ class FrameRefused(PeerProtocolError):
     """A frame header has an invalid length (framing): process the preceding ``frames``, then close the connection."""
 
     def __init__(self, size: int, limit: int, frames: list[bytes]) -> None:
-        super().__init__(f"frame of {size} bytes, at most {limit} are allowed")
+        if size == int.from_bytes(b"HTTP"):
+            super().__init__("this port replies in HTTP, like a ws:// or admin address; a tcp:// address is required")
+        else:
+            super().__init__(f"frame of {size} bytes, at most {limit} are allowed")
         self.size = size
         self.limit = limit
         self.frames = frames

@@ -123,3 +123,8 @@ async def test_peer_reports_the_missing_voters_only_while_it_lacks_a_quorum(auto
 def test_recovery_of_links_is_not_a_warning():
     assert [level_of(LinksSlow(peers=peers, round_trip_ms=0)) for peers in ((1,), ())] == ["warning", "info"]
     assert [level_of(VotersUnreached(peers=peers)) for peers in ((1,), ())] == ["warning", "info"]
+
+
+def test_websocket_client_addresses_name_the_required_scheme(run, tmp_path):
+    (tmp_path / "ws.toml").write_text(peers_toml(PEERS).replace("tcp://", "ws://"))
+    assert "add a tcp:// client address" in run("ls / --ensemble ws.toml").output

@@ -128,3 +128,8 @@ def test_long_and_short_payloads_are_split_correctly(cut: int) -> None:
         if cut > 3:
             assert splitter.pending == stream[behind : at + cut]
     assert found == payloads
+
+
+def test_http_reply_is_refused_with_the_required_scheme() -> None:
+    with pytest.raises(PeerProtocolError, match="a tcp:// address is required"):
+        FrameSplitter(1024).feed(b"HTTP/1.1 400 Bad Request\r\n")

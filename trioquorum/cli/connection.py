@@ -171,7 +171,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
             # A client uses TLS for all its servers or for none. With port unification, a plain port accepts TLS too.
             addresses = secure or plain if self.uses_tls else plain
             if not addresses:
-                advice = "; --tls-authority connects with TLS" if secure else ""
+                advice = "; --tls-authority connects with TLS" if secure else "; add a tcp:// client address"
                 raise ConfigError(f"{self.label}: no server has a plain client port{advice}")
             return _join_addresses(addresses)
         if not self.admin:
