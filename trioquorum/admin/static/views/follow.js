@@ -34,7 +34,7 @@ export class Follower {
       const committed = steps.filter(({ kind }) => kind === "committed");
       const missing = this.#feeds.heard().length - committed.length;
       const after_ms = (committed.at(-1)?.ms ?? replied_ms) - sent_ms;
-      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all peers";
+      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all reachable peers";
       const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
       this.root.replaceChildren(summary, timeline(steps, sent_ms));
       this.#reveal();
