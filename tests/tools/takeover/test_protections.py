@@ -163,8 +163,8 @@ def test_no_protection_is_lost_silently(tmp_path, name, source):
 def test_every_protective_option_is_probed_or_named():
     """This includes the keys that ZooKeeper reads only from ``zoo.cfg``, since a new server may override them."""
     probed = {"sessionRequireClientSASLAuth", "enforce.auth.enabled"}
-    only_weakening = {"allowSaslFailedClients", "letAnySaslUserDoX"}
-    for key in sorted({*GUARDS, *UNSUPPORTED, *SECURITY, *PEER_SECURITY} - probed - only_weakening):
+    only_weakening = {"allowSaslFailedClients"}
+    for key in sorted({*GUARDS, *UNSUPPORTED, *SECURITY, *PEER_SECURITY, "clientPort"} - probed - only_weakening):
         assert is_named(key, UNCHECKED_OPTIONS), key
 
 

@@ -30,7 +30,7 @@ UNCHECKED_OPTIONS: Final = (
     *("ensembleAuthName", "sasl.*", "kerberos.*", "security.auth_to_local", "java.security.*"),
     *("ssl.*", "client.*", "jdk.tls.*", "admin.*", "4lw.commands.whitelist", "audit.enable"),
     *("enforceQuota", "maxCnxns", "maxClientCnxns", "*throttle*", "*.autocreate"),
-    *("quorum.auth.*", "sslQuorum*", "portUnification"),
+    *("quorum.auth.*", "sslQuorum*", "portUnification", "clientPort*", "letAnySaslUserDoX"),
 )
 """Patterns for the protective settings whose loss the probes do not always notice.
 
