@@ -80,5 +80,5 @@ def test_demo_takes_the_default_ports_if_they_are_free(user):
         assert user.run("python hello.py; trioquorum ls /locks") == "only one process at a time gets here\nhello\n"
         with user.start(f"{ROOT}/ops/demo --peers 1 >second.log 2>&1"):
             assert "a default port is in use" in user.wait_logged("second.log", "Ctrl-C stops it")
-        first.send_signal(signal.SIGHUP)
+        first.send_signal(signal.SIGTERM)
         assert first.wait(WITHIN_S) == 0
