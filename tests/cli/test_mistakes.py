@@ -43,6 +43,8 @@ def run(tmp_path, monkeypatch):
         ("ensemble --peers peers.toml", "--data-dir"),
         ("ensemble --port 1", "--base-port PORT"),
         ("ls / --server a", "--ensemble HOST:PORT"),
+        ("lock /job ls -l", "trioquorum lock /job -- ls -l"),
+        ("undo /app", "--at '10 minutes ago'"),
     ],
 )
 def test_usage_error_names_the_fix(run, line, advice):

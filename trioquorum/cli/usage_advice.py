@@ -82,6 +82,8 @@ EXAMPLES: Final = {
     "create": "create /app/greeting 'hello world' --parents",
     "delete": "delete /app --recursive",
     "handover": "handover --to 2 --ensemble peers.toml",
+    "lock": "lock /job -- ls -l",
+    "undo": "undo /app --at '10 minutes ago'",
 }
 """A valid command line for each of the commands that a new user meets first."""
 
