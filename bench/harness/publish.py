@@ -50,6 +50,7 @@ RUNS: Final = {
     "idle": f"{_BENCH} idle --warm-up-s 1200",
     "clients": "python -m bench clients --rounds 3 --seconds 1 --tasks 1 1000",
     "cluster": "python -m bench cluster --rounds 3 --seconds 1",
+    "lock": "python -m bench lock --rounds 3",
 }
 """The command of each run. CHECKOUT stands for this checkout, whose pure Python build then takes part in the rounds.
 

@@ -148,6 +148,14 @@ TABLES: Final = {
         },
         (PURE, "pysyncobj", "pysyncobj-10ms"),
     ),
+    "lock": Table(
+        "",
+        {
+            figure: ("lock", "lock", figure)
+            for figure in ("handover, ms", "RSS, MiB", "CPU, % of a core", "wake-ups/s of the busiest process")
+        },
+        (PURE, "etcd"),
+    ),
 }
 """The tables of medians, by the name that marks their place in the results page."""
 
