@@ -75,6 +75,7 @@ def test_create_list_and_delete_tree(ask):
         (("tree", "/none"), 5, "there is no znode /none"),
         (("delete", "-r", "/none"), 5, "there is no znode /none"),
         (("create", "/x/b"), 5, "the parent of /x/b does not exist; --parents creates it"),
+        (("set", "/none", "1"), 5, "there is no znode /none; `trioquorum create` makes one"),
         (("create", "/a"), 8, "/a already exists"),
         (("set", "/a", "1", "--version", "7"), 7, "another version"),
         (("set", "/a", "1", "--file", "x"), 2, "either a value or --file"),

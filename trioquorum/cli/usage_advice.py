@@ -83,6 +83,16 @@ EXAMPLES: Final = {
     "delete": "delete /app --recursive",
     "handover": "handover --to 2 --ensemble peers.toml",
     "lock": "lock /job -- ls -l",
+    "follow": "follow /app",
+    "acl": "acl /app world:anyone:r",
+    "digest": "digest ann",
+    "history": "history /app --ensemble peers.toml",
+    "export": "export /app app.json",
+    "import": "import app.json --to /app-copy",
+    "backup": "backup monday --ensemble peers.toml",
+    "restore": "restore monday data/1 data/2 data/3",
+    "members": "members --ensemble peers.toml",
+    "takeover": "takeover zoo.cfg",
     "undo": "undo /app --at '10 minutes ago'",
 }
 """A valid command line for each of the commands that a new user meets first."""

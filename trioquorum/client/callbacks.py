@@ -2,11 +2,16 @@
 
 import inspect
 import logging
+import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 LOGGER: Final = logging.getLogger("trioquorum.client")
 LOGGER.addHandler(logging.NullHandler())  # Silent unless the program configures logging.
+
+_PROGRAMMING_ERRORS: Final = (AttributeError, NameError, TypeError)
+"""These are printed even without logging, because a misspelt callback would otherwise seem not to be called."""
 
 
 def require_sync(function: object, role: str, advice: str = "") -> None:
@@ -32,5 +37,14 @@ def call_logged(function: Callable[..., object], *args: object) -> None:
         result = function(*args)
         if result is not None:
             reject_coroutine(result, function)
-    except Exception:
+    except Exception as error:
         LOGGER.exception("callback %r failed; the client continues", function)
+        if isinstance(error, _PROGRAMMING_ERRORS) and not _is_logging_configured():
+            with suppress(OSError, ValueError):  # Standard error may be closed.
+                traceback.print_exc()
+
+
+def _is_logging_configured() -> bool:
+    """Return whether the program has chosen a destination for the client's errors, or has turned them off."""
+    inherited = LOGGER.parent is not None and LOGGER.parent.hasHandlers()
+    return inherited or len(LOGGER.handlers) > 1 or not LOGGER.propagate or not LOGGER.isEnabledFor(logging.ERROR)

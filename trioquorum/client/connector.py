@@ -13,6 +13,7 @@ from typing import Final
 
 import anyio
 
+from trioquorum.client.advice import list_parameters_on_mismatch
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.client import CONFIG_NODE as CONFIG_NODE, Client
@@ -185,6 +186,7 @@ def connect(
     return Connection(session, parse_chroot(chroot), connect_timeout_ms, follow=isinstance(dials[0], Server), wait=wait)
 
 
+@list_parameters_on_mismatch
 def connect_tcp(
     hosts: str,
     *,

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from trioquorum.client.advice import add_refusal_advice
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
 from trioquorum.errors import Code, LocalProtocolError, PeerProtocolError, RequestFailed
 from trioquorum.framing import FrameSplitter
@@ -475,7 +476,7 @@ class Request(Generic[T]):
             reason = getattr(self, "reason", "")
             if self.error is Code.UNIMPLEMENTED and self.op == Op.CREATE_TTL:
                 reason = "TTL znodes need the server setting extended_types_enabled (zookeeper.extendedTypesEnabled)"
-            raise RequestFailed(self.error, request_path(self.op, self.body), reason)
+            raise add_refusal_advice(RequestFailed(self.error, request_path(self.op, self.body), reason), self.op)
         return self.result
 
 

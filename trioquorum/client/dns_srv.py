@@ -75,6 +75,8 @@ def parse_connect_string(hosts: str, tls: ssl.SSLContext | None) -> tuple[Sequen
     Raises:
         ConfigError: the connect string is invalid.
     """
+    if not isinstance(hosts, str):
+        raise ConfigError(f"hosts must be one string, like '10.0.0.1:2181,10.0.0.2:2181', not {type(hosts).__name__}")
     if hosts.startswith(PREFIX):
         name, chroot = split_srv(hosts)
         return [SrvName(name, tls)], chroot

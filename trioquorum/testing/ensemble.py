@@ -26,6 +26,7 @@ import msgspec
 import trio
 
 from trioquorum.client import Client, Observer, State, connect
+from trioquorum.client.advice import list_parameters_on_mismatch
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.security import AuthSettings
 from trioquorum.events import Event
@@ -310,6 +311,7 @@ class Happening(msgspec.Struct, frozen=True):
     event: Event
 
 
+@list_parameters_on_mismatch
 @asynccontextmanager
 async def open_ensemble(
     network: Network,

@@ -7,8 +7,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast
 
+from trioquorum.client.advice import add_argument_advice, list_parameters_on_mismatch, missing_attribute_error
 from trioquorum.client.blocking.blocks import own_acquisitions
 from trioquorum.client.blocking.threads import SharedClient, run_without_suspending
 from trioquorum.client.callbacks import LOGGER
@@ -36,9 +37,13 @@ def _wrap_client_method(
             args = self._as_callbacks(args)
         if options:
             options = dict(zip(options, self._as_callbacks(options.values()), strict=True))
-        if as_task or options.get("parents") or options.get("recursive"):
-            return self._shared.run(partial(method, self._client, *args, **options))
-        return run_without_suspending(method(self._direct_client, *args, **options))
+        try:
+            if as_task or options.get("parents") or options.get("recursive"):
+                return self._shared.run(partial(method, self._client, *args, **options))
+            return run_without_suspending(method(self._direct_client, *args, **options))
+        except TypeError as error:
+            add_argument_advice(error, method, options)
+            raise
 
     return cast("Callable[Concatenate[Client, P], T]", update_wrapper(call, method))
 
@@ -56,6 +61,7 @@ class Client:
     It takes the arguments of ``trioquorum.client.connect_tcp``, and sends the same requests as the async client.
     """
 
+    @list_parameters_on_mismatch
     def __init__(
         self,
         hosts: str = "127.0.0.1:2181",
@@ -85,6 +91,11 @@ class Client:
         )
         self._shared = SharedClient(connect, on_state, wait=wait)
         self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
+
+    if not TYPE_CHECKING:  # A type checker would accept every name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise missing_attribute_error(self, name, "trioquorum.client.blocking")
 
     def start(self) -> Self:
         """Open the client, unless it is open. With ``wait=False`` it connects in the background.
