@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from trioquorum.embedding.cluster import cluster as cluster
     from trioquorum.embedding.server import Server as Server, serve as serve
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ["Server", "__version__", "cluster", "serve"]
 
 _MODULES = {"Server": "server", "serve": "server", "cluster": "cluster"}
