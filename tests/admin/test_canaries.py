@@ -319,11 +319,18 @@ class Deployment:
                 with suppress(ConnectionClosed), trio.move_on_after(30) as scope:
                     for message in messages:
                         await ws.send_message(message)
-                    await trio.to_thread.run_sync(self.clients["root"].set, "/app", b"traced")
+                    tasks.start_soon(self._keep_writing)
                     while True:
                         self.outputs[path] += await ws.get_message()
-                        scope.deadline = min(scope.deadline, trio.current_time() + 2)
+                        if path != "/feed" or b"committed" in self.outputs[path]:
+                            scope.deadline = min(scope.deadline, trio.current_time() + 2)
                 tasks.cancel_scope.cancel()
+
+    async def _keep_writing(self):
+        """Write repeatedly, because the first write may commit before the feed has turned its trace on."""
+        while True:
+            await trio.to_thread.run_sync(self.clients["root"].set, "/app", b"traced")
+            await trio.sleep(1)
 
     def invoke(self, arguments):
         result = CliRunner().invoke(cli.app, list(map(str, arguments)), input="acl /app\n" * 2)
