@@ -123,6 +123,7 @@ def test_table_has_every_command_that_takes_a_data_directory():
     assert taking - {line.split()[0] for line in COMMANDS} == {"undo"}, "undo reads the directory as get --at does"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name)
 @pytest.mark.parametrize("line", COMMANDS)
 def test_command_accepts_directory_or_names_its_contents(build, line, kind):

@@ -47,6 +47,7 @@ def test_invalid_option_is_named(hosts, line, code, message):
     assert run(hosts, "tree", "/a", "--data").stdout == "/a  kept\n"
 
 
+@pytest.mark.slow
 def test_set_without_value_or_input_keeps_the_value(hosts):
     command = [sys.executable, "-m", "trioquorum", "set", "/a", "--ensemble", hosts]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)

@@ -83,6 +83,7 @@ def test_invalid_layout_is_rejected(count: int, base_port: int) -> None:
         ensemble.assign_ports(count, base_port)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("peer_script")
 async def test_ensemble_stops_peers_in_order_when_cancelled(tmp_path: Path) -> None:
     served, said = trio.Event(), list[str]()
@@ -142,6 +143,7 @@ def test_ensemble_replaces_its_own_file(tmp_path, monkeypatch, written_by) -> No
     assert started == read_peers(file) == ensemble.assign_ports(5, 3000)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("peer_script")
 async def test_peer_startup_failure_stops_ensemble(tmp_path: Path) -> None:
     data = tmp_path / "data"

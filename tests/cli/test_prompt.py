@@ -92,6 +92,7 @@ def test_no_command_consumes_the_following_lines(scene, line):
     assert (result.exit_code, "quota" in result.stdout) == (2, True), result.output
 
 
+@pytest.mark.slow
 def test_files_are_private_and_directories_need_no_ensemble(scene, tmp_path):
     top, file = scene.new_path(), tmp_path / "export.json"
     lines = [f"create {top}", f"export {top} {file}", f"rm {top}", f"import {file}", f"get {top}"]

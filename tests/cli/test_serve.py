@@ -90,6 +90,7 @@ def test_signal_triggers_graceful_shutdown(started: list[Process], number: signa
     assert (process.returncode, out, err) == (0, "stopped\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_second_signal_forces_exit(started: list[Process]) -> None:
     process = start(started, STUCK)

@@ -28,6 +28,7 @@ def ask(place, request):
     return ask
 
 
+@pytest.mark.slow
 def test_value_round_trip_is_binary_safe(ask):
     large = bytes(range(256)) * 3906
     assert ask("create", "/a", "-", sent=large).stdout == "/a\n"

@@ -78,6 +78,7 @@ def test_basic_operations(client):
     assert refused.value.code is Code.NONODE
 
 
+@pytest.mark.slow
 def test_many_threads_share_one_session(client):
     client.create("/n", b"0")
     counter = blocking.Counter(client, "/n")

@@ -64,6 +64,7 @@ async def contended():
             assert len(set(scene.started)) == len(scene.started) == ENTRIES - await rival.size()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_backlog")
 @pytest.mark.parametrize("timeout", [None, 0, 10 * SLOW_S])
 def test_slow_consumer_gets_the_first_unclaimed_entry(timeout):

@@ -30,6 +30,7 @@ def test_a_semaphore_refuses_a_path_with_a_holder_of_the_other_convention(first,
     simulated(scene)
 
 
+@pytest.mark.slow
 def test_racing_semaphores_of_both_conventions_never_overlap():
     async def scene(ensemble, leader, follower, other):
         async def hold(client, path, names, delay_s, holders):

@@ -186,6 +186,7 @@ def test_queue_delivers_each_entry_once():
     simulated_with_clients(5, scene)
 
 
+@pytest.mark.slow
 def test_queue_is_fifo():
     async def scene(ensemble, clients):
         queue = Queue(clients[0], "/q")
@@ -300,6 +301,7 @@ def test_retried_requeue_does_not_release_next_consumers_claim():
     simulated_with_clients(6, scene)
 
 
+@pytest.mark.slow
 def test_counter_counts_concurrent_increments():
     async def scene(ensemble, clients):
         async def count(client):

@@ -285,6 +285,7 @@ assert gc.isenabled()
 """
 
 
+@pytest.mark.slow
 def test_a_worker_may_return_during_a_garbage_collection_in_the_probe():
     done = subprocess.run([sys.executable, "-c", COLLECTS_DURING_A_PROBE], capture_output=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr.decode()

@@ -30,6 +30,7 @@ def refusal(tmp_path):
     return refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_every_zookeeper_setting_names_ours(refusal, place):
     for ours, theirs in NAMES.items():

@@ -184,6 +184,7 @@ def generate_word(rng, depth, *, quoted=False, commands=False):
     return "".join(rng.choice(forms)() for _ in range(rng.randint(1, 3)))
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize(
     ("commands", "count"), [(False, 1000), (True, 50), *sample([(False, 20_000), (True, 1000)], long=0)]

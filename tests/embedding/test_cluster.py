@@ -148,6 +148,7 @@ def test_status_lists_each_member_once_if_all_use_the_same_port(members, tmp_pat
             assert sorted(peer.address for peer in status.peers) == [f"tcp://{each}" for each in members]
 
 
+@pytest.mark.slow
 def test_workers_of_one_host_share_its_peer_and_take_it_over(members, tmp_path):
     hosting, standby = (instance(members[:1], 0, tmp_path, session_timeout_ms=10_000) for _ in range(2))
     with hosting as first, standby as second:

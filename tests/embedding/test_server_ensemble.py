@@ -61,6 +61,7 @@ async def embedded_ensemble(root):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_cancelled_leader_hands_over_without_an_election(tmp_path):
     async with embedded_ensemble(tmp_path) as (peers, leader):
         stopping = peers.pop(leader)
@@ -72,6 +73,7 @@ async def test_cancelled_leader_hands_over_without_an_election(tmp_path):
         assert [peer.of(Elected) for peer in peers.values()] == [[], []]
 
 
+@pytest.mark.slow
 async def test_reconfiguration_rewrites_the_dynamic_file_or_warns(tmp_path):
     async with embedded_ensemble(tmp_path) as (peers, leader):
         broken, leaving = (peers[i] for i in peers if i != leader)

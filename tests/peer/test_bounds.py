@@ -227,6 +227,7 @@ async def test_peer_with_lower_frame_limit_blocks_only_large_writes(autojump_clo
 MISSED = 6
 
 
+@pytest.mark.slow
 async def test_diff_larger_than_learner_queue_succeeds(autojump_clock: MockClock) -> None:
     limits = Limits(learner_queue_bytes_max=4 << 20)
     async with open_ensemble(MemoryNetwork(), limits=limits) as ensemble:

@@ -11,6 +11,7 @@ from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry_ms", [10, 100])
 @pytest.mark.parametrize("delay_s", [0.1, 0.45])
 @pytest.mark.parametrize(("peers", "distant"), [(3, 1), (3, 2), (5, 1), (5, 3)])

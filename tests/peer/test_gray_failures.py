@@ -207,6 +207,7 @@ async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clo
             await trio.sleep(TICK_S)
 
 
+@pytest.mark.slow
 async def test_slow_link_is_not_reported_as_cut(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, settings=SETTINGS) as ensemble:
@@ -731,6 +732,7 @@ async def test_voter_with_hung_disk_does_not_block_new_leader(killed: bool, auto
         assert await it.ensemble.wait_serving(1, 3, 4, within_s=3 if killed else 1) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [True, False])
 async def test_handover_skips_peer_with_hung_disk(writes: bool, autojump_clock: MockClock) -> None:
     """Without a write, no peer has noticed that the disk hangs."""

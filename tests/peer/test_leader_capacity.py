@@ -69,6 +69,7 @@ async def test_a_full_leader_hands_over_only_if_a_quorum_has_capacity(own, follo
                 assert failure.value.code == Code.SYSTEMERROR
 
 
+@pytest.mark.slow
 async def test_followers_that_do_not_report_capacity_are_not_chosen(autojump_clock, monkeypatch):
     async with open_ensemble(MemoryNetwork(), limits=LIMITS, settings=SETTINGS) as ensemble:
         first = await ensemble.wait_serving()

@@ -114,6 +114,7 @@ async def test_writes_during_the_log_read_are_reported_as_a_gap(master, monkeypa
         assert await join(ensemble, master, zx(ON_DISK)) == ("SNAP", SnapshotReason.GAP)
 
 
+@pytest.mark.slow
 async def test_forced_snapshot_keeps_an_observer_at_the_epoch_start(autojump_clock):
     """The leader's snapshot put the observer at (epoch, 0), but its next master ends with an earlier transaction.
 

@@ -77,6 +77,7 @@ async def test_concurrent_syncs_share_confirmations(autojump_clock, pings, voter
             assert len(pings) <= rounds * (voters - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3, 5])
 async def test_syncs_and_writes_of_one_session_are_answered_in_order(autojump_clock, voters):
     async with open_ensemble(MemoryNetwork(), peers=voters, flush_latency_s=0.002) as ensemble:

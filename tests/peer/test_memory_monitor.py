@@ -331,6 +331,7 @@ except MemoryError:
 """
 
 
+@pytest.mark.slow
 @linux_only
 @pytest.mark.realtime
 def test_encoding_a_proposal_without_memory_raises_instead_of_crashing():

@@ -440,6 +440,7 @@ async def test_peer_without_certificate_is_rejected(tmp_path: Path) -> None:
     await listener.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("dials_tls", [True, False])
 async def test_tls_links_support_nowait_send_and_delivery(tmp_path: Path, dials_tls: bool) -> None:

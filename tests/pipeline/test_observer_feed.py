@@ -60,6 +60,7 @@ def test_script(path: Path, request: pytest.FixtureRequest) -> None:
     run_script(path, Stage().run, rewrite=request.config.getoption("--rewrite"))
 
 
+@pytest.mark.slow
 @given(limit=st.integers(1, 60), sizes=st.lists(st.integers(0, 30), max_size=40), seen=st.integers(0, 45))
 def test_retained_commits_are_complete_or_unavailable(limit: int, sizes: list[int], seen: int) -> None:
     """The result is never partial. Retained commits stay within the limit, but are not dropped while far below it."""

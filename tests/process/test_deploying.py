@@ -75,6 +75,7 @@ def test_entrypoint_builds_config_from_official_image_variables(tmp_path):
     assert {"tickTime=1234", "snapCount=77", servers} <= set(lines)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
 def test_entrypoint_chowns_directories_when_run_as_root():
     """A container engine creates the host directory for ``-v /srv/zookeeper:/data`` as root."""

@@ -146,6 +146,7 @@ print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_open_file_limit_is_raised() -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -114,6 +114,7 @@ async def test_slow_reader_gets_all_reads_queued_after_write() -> None:
         assert await client.reply() == (3 + READS, 0)
 
 
+@pytest.mark.slow
 async def test_held_client_is_neither_read_nor_polled_until_released() -> None:
     async with running() as server:
         client = await server.client()

@@ -97,6 +97,7 @@ async def with_large_node(server: Server) -> AsyncRaw:
     return client
 
 
+@pytest.mark.slow
 async def test_slow_reader_does_not_block_other_clients() -> None:
     async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 20)) as server:
         slow = await with_large_node(server)
@@ -168,6 +169,7 @@ async def test_killed_worker_drops_connections_but_keeps_sessions() -> None:
         await (await server.client()).assert_alive()
 
 
+@pytest.mark.slow
 async def test_killed_worker_closes_backpressured_connection() -> None:
     """Requests that were received but held back are lost with the connection."""
     async with served_by_workers(1, limits=Limits(client_outbox_bytes_max=1 << 16)) as server:
@@ -183,6 +185,7 @@ async def test_killed_worker_closes_backpressured_connection() -> None:
                 await trio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_workers_survive_role_change() -> None:
     async with quorum(client_processes=1) as around:
         leader, home = around.leader, around.peers[around.followers[0]]

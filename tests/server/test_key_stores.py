@@ -97,6 +97,7 @@ def write_pkcs12(path, password):
     return path
 
 
+@pytest.mark.slow
 def test_pkcs12_store_is_validated_once_for_each_content_and_password(tmp_path, monkeypatch):
     """Validating an RSA-4096 key takes most of a second."""
     calls, load = [], pkcs12.load_pkcs12

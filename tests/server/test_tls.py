@@ -260,6 +260,7 @@ async def test_close_session_ends_with_close_notify(ca: Authority) -> None:
         assert await client.stream.receive_some(1) == b""  # and no BrokenResourceError
 
 
+@pytest.mark.slow
 async def test_large_replies_over_tls(ca: Authority) -> None:
     async with serving(settings(ca, client_auth="none")) as server:
         client = await server.client(ca.client())

@@ -119,6 +119,7 @@ def test_paused_peers_stop_at_shutdown() -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_minority_rejoins_after_partition_heals() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         leader = await ensemble.wait_serving()
@@ -145,6 +146,7 @@ def test_partition_persists_across_peer_restart() -> None:
     play(scene)
 
 
+@pytest.mark.slow
 def test_repartition_does_not_release_held_frames() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         await peers.execute(Partition(groups=[[1], [2, 3]]))
@@ -191,6 +193,7 @@ def test_invalid_commands_are_rejected(order: AnyControlCommand, why: str) -> No
     play(scene)
 
 
+@pytest.mark.slow
 def test_background_load_survives_faults() -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:
         async def written(client: Client) -> int:

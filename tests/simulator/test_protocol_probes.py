@@ -50,6 +50,7 @@ async def test_idle_probe_ends_on_timeout_or_cancellation(autojump_clock: MockCl
     assert network.left()[1] == []
 
 
+@pytest.mark.slow
 async def test_slow_reader_does_not_delay_others(autojump_clock: MockClock) -> None:
     network = new_network()
     read = []

@@ -224,6 +224,7 @@ async def test_detects_excessive_heartbeats(autojump_clock: MockClock) -> None:
             await check_idle_traffic(ensemble)
 
 
+@pytest.mark.slow
 def test_failing_run_terminates_despite_hung_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fails(nemesis, fault):
         await trio.lowlevel.checkpoint()

@@ -594,6 +594,7 @@ async def test_replace_with_corrupt_snapshot_changes_nothing() -> None:
     assert {name: bytes(data) for name, data in disk.files.items()} == files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True], ids=["small tree", "large tree"])
 @pytest.mark.parametrize("refused", ["SNAP", "TRUNC"])
 async def test_refused_sync_keeps_the_epoch_start_as_last_zxid(refused, large, monkeypatch) -> None:

@@ -125,6 +125,7 @@ async def test_torn_tail_is_truncated(name: str, cut_at: int, bytes_cut: int) ->
     assert not again.of(TornTailCut)
 
 
+@pytest.mark.slow
 async def test_record_torn_by_kill_9_is_truncated() -> None:
     heard = Heard()
     db = await load(MemoryDisk(image("torn-kill9")), heard=heard)

@@ -50,6 +50,7 @@ def test_zero_padding_ends_log(payloads: list[bytes], padding: int) -> None:
     assert (parsed.at, parsed.stop) == (len(data), Stop.END)
 
 
+@pytest.mark.slow
 @given(PAYLOADS, st.data())
 def test_parsing_is_independent_of_read_size(payloads: list[bytes], draw: st.DataObject) -> None:
     data = encode_records(payloads) + bytes(draw.draw(st.integers(0, 600)))
@@ -69,6 +70,7 @@ def test_parsing_is_independent_of_read_size(payloads: list[bytes], draw: st.Dat
     assert parsed.stop is Stop.END
 
 
+@pytest.mark.slow
 @given(PAYLOADS, st.data())
 def test_torn_write_yields_only_complete_records(payloads: list[bytes], draw: st.DataObject) -> None:
     """Only the write's first bytes reached the disk, followed by the end of the file or by preallocated zeros."""
@@ -85,6 +87,7 @@ def test_torn_write_yields_only_complete_records(payloads: list[bytes], draw: st
         assert parsed.stop is Stop.TORN
 
 
+@pytest.mark.slow
 @given(PAYLOADS.filter(lambda payloads: len(payloads) > 1), st.data())
 def test_bit_flip_before_last_record_is_corruption(payloads: list[bytes], draw: st.DataObject) -> None:
     """Only damage of the last record can look like an interrupted write."""

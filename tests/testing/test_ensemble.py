@@ -576,6 +576,7 @@ async def test_large_replies_over_memory_link(autojump_clock: MockClock) -> None
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 async def test_restarted_ensemble_keeps_data(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()

@@ -51,6 +51,7 @@ class Walk:
         self.steps: Iterator[str] = iter_children(children)
 
 
+@pytest.mark.slow
 @given(st.lists(NAMES, unique=True, max_size=12), STEPS, st.sampled_from((1, 2, 4)))
 def test_iteration_yields_surviving_children_exactly_once(begin: list[str], steps: list, parts: int) -> None:
     with pytest.MonkeyPatch.context() as patch:

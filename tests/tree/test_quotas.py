@@ -324,6 +324,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(STEPS)
 def test_incremental_stats_match_recount(steps: list[tuple[str, str, int]]) -> None:

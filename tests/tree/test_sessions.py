@@ -97,6 +97,7 @@ def test_removed_sessions_are_forgotten() -> None:
     assert tracker.deadlines() == {2000: [1]}
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 9000), st.integers(0, 3000)), max_size=40))
 def test_sessions_expire_within_one_tick_after_timeout(steps: list[tuple[int, int, int]]) -> None:
     tracker = SessionTracker(700)

@@ -31,6 +31,7 @@ DATA = st.sampled_from((None, b"", b"x", bytes(range(100)), bytes(INLINE_MAX)))
 PARENTS, CHILDREN = 10, 1000
 
 
+@pytest.mark.slow
 @given(
     DATA,
     st.tuples(LONGS, LONGS, LONGS, LONGS, INTS, INTS, INTS, st.sampled_from((0, 7, CONTAINER_OWNER)), LONGS),

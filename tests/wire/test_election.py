@@ -36,6 +36,7 @@ VOTE = pack(">iqqq", PeerState.LEADING, 3, (7 << 32) + 9, 4)
 # Our frames
 
 
+@pytest.mark.slow
 @given(NOTIFICATIONS)
 @settings(deadline=None)
 def test_notification_round_trip(note: Notification) -> None:

@@ -27,6 +27,7 @@ def feed_all(splitter: FrameSplitter, pieces: list[bytes], found: list[bytes]) -
         found += splitter.feed(piece)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(PAYLOADS, st.lists(st.integers(0, 90), max_size=12), st.binary(max_size=3))
 def test_splitting_is_independent_of_chunking(payloads: list[bytes], sizes: list[int], tail: bytes) -> None:
@@ -40,6 +41,7 @@ def test_splitting_is_independent_of_chunking(payloads: list[bytes], sizes: list
     assert splitter.pending == tail
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     PAYLOADS, st.lists(st.integers(0, 90), max_size=12), st.one_of(st.integers(-(2**31), -1), st.integers(LIMIT + 1))

@@ -142,6 +142,7 @@ def test_java_stream_round_trip(packets: list[QuorumPacket], sizes: list[int]) -
     assert splitter.rest() == b""
 
 
+@pytest.mark.slow
 @given(PACKETS)
 @settings(deadline=None)
 def test_truncated_packet_is_not_decoded(packet: QuorumPacket) -> None:
@@ -218,6 +219,7 @@ def test_request_round_trip(session: int, cxid: int, op: int, body: bytes) -> No
     assert decode_request(encode_request(session, cxid, op, body)) == (session, cxid, op, body)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(LONGS, INTS), max_size=5))
 @settings(deadline=None)
 def test_touched_sessions_round_trip(sessions: list[tuple[int, int]]) -> None:

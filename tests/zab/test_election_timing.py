@@ -44,6 +44,7 @@ def elect(world, starts_ms, delays_ms):
                 schedule(now_ms + timer.ms, expire, sid, timer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resend_ms", [50, 200])
 @pytest.mark.parametrize("delay_ms_max", [1, 40, 80, 150])
 @pytest.mark.parametrize(("voters", "running"), [(3, 2), (5, 3), (5, 4), (7, 4)])

@@ -98,6 +98,7 @@ def serving() -> Learner:
     return machine
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from("PCSV."), max_size=40), st.data())
 def test_batching_does_not_change_effects(letters: list[str], data: st.DataObject) -> None:
     """Any batching of a stream gives the same log, the same commits, and each reply after the same commits."""

@@ -237,6 +237,7 @@ def test_loopback_client_address_conflicts_only_on_same_host() -> None:
         asked(on_one)
 
 
+@pytest.mark.slow
 @example(old={1}, new={1, 2, 4}, acks=[(1, 2), (2, 3), (4, 3)])
 @given(
     old=st.sets(st.integers(1, 6), min_size=1),

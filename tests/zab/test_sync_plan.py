@@ -56,6 +56,7 @@ def test_unusable_log_matters_only_if_memory_does_not_suffice(disk, reason):
     assert [plan_sync(peer, view, disk).reason for peer in (2, 3, 4, 5)] == [reason, None, None, None]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_sync_plan_reproduces_leader_history(data: st.DataObject) -> None:
     """For any shared prefix and divergent tail of a learner, the plan results in exactly the leader's transactions."""

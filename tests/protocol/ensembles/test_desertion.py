@@ -47,6 +47,7 @@ async def test_leader_steps_down_when_its_voters_return_to_looking(
             assert ended.reason == "peer 1 elected this leader, but is LOOKING again"
 
 
+@pytest.mark.slow
 async def test_leader_with_quorum_ignores_disloyal_voter(autojump_clock: MockClock) -> None:
     """Upstream's testLeaderElectionWithDisloyalVoter_stillHasMajority."""
     settings = Settings(leader_max_wait_for_epoch_ms=1, election_resend_ms_max=400)

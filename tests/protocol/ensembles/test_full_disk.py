@@ -213,6 +213,7 @@ async def test_log_never_fills_small_volume(autojump_clock, peers, tree_share):
         assert not events_of(ensemble, DataUntrusted)
 
 
+@pytest.mark.slow
 async def test_small_volume_keeps_its_older_snapshots(autojump_clock):
     """Snapshots come early enough for the regular purge: the disk does not run full, and nothing is compacted."""
     async with ensemble_of_disks(peers=1) as (ensemble, disks):
@@ -244,6 +245,7 @@ async def test_disk_that_ran_full_is_freed_by_a_purge(autojump_clock):
         assert ensemble.peers[1].database.tree.nodes["/state"].data == b"kept"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("purges", [True, False])
 async def test_nearly_full_disk_is_freed_by_a_snapshot(autojump_clock, purges):
     """The server frees the space itself or, if it must not delete files, an operator's purge does."""

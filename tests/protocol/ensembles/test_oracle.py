@@ -94,6 +94,7 @@ async def test_oracle_lets_leader_commit_outstanding_writes_alone(way: str, auto
         assert len(ensemble.safety.leaders) == 1
 
 
+@pytest.mark.slow
 async def test_single_voter_has_no_quorum_without_oracle_approval(autojump_clock: MockClock) -> None:
     async with two(lone=None) as (ensemble, says):
         await ensemble.start()

@@ -203,6 +203,7 @@ async def test_read_only_connections_close_before_next_role(autojump_clock: Mock
             assert seen
 
 
+@pytest.mark.slow
 async def test_read_only_peer_slices_large_set_watches(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), settings=ENABLED) as ensemble:
         watches = ensemble.peers[await lose_the_others(ensemble)].database.tree.watches

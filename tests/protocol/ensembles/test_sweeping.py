@@ -142,6 +142,7 @@ async def test_new_leader_continues_sweep(autojump_clock: MockClock) -> None:
             ]
 
 
+@pytest.mark.slow
 async def test_node_modified_during_sweep_is_kept(autojump_clock: MockClock) -> None:
     """The znode is checked again when it is deleted."""
     settings = Settings(extended_types_enabled=True, container_deletions_per_minute_max=6)

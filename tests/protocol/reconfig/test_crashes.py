@@ -186,6 +186,7 @@ async def test_offline_joiner_counts_toward_quorum_size(autojump_clock: MockCloc
             assert voters(ensemble, 4) == {1, 2, 3, 4}
 
 
+@pytest.mark.slow
 async def test_crashed_designated_leader_is_replaced(autojump_clock: MockClock) -> None:
     """The designated leader loses power before it starts to lead."""
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS) as ensemble:
@@ -235,6 +236,7 @@ async def test_election_requires_quorum_of_pending_config(autojump_clock: MockCl
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stays", [True, False])
 async def test_peer_with_pending_config_rejoins_after_commit(stays: bool, autojump_clock: MockClock) -> None:
     """The peer loses power right after storing the configuration, which the others then commit without it."""
@@ -256,6 +258,7 @@ async def test_peer_with_pending_config_rejoins_after_commit(stays: bool, autoju
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.slow
 async def test_pending_config_promotes_observers_at_election(autojump_clock: MockClock) -> None:
     """All peers start with a pending configuration in which the observers vote; they take part in committing it."""
     async with open_ensemble(MemoryNetwork(), peers=2, observers=2, settings=SETTINGS) as ensemble:

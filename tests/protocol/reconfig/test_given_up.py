@@ -62,6 +62,7 @@ def write_as_version_0_2(fleet):
         files["origin"] = bytearray(json.dumps(origin).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
 @pytest.mark.parametrize("command", [restored, recovered])
 async def test_vote_of_a_lost_server_is_ignored(command, has_served, autojump_clock):
@@ -174,6 +175,7 @@ async def test_restored_servers_agree_if_some_have_a_dynamic_file(versioned, aut
         await fleet.check()
 
 
+@pytest.mark.slow
 async def test_recovered_server_with_a_stale_file_names_a_remedy_that_works(autojump_clock):
     """The resynced servers keep the membership, which the recovered one has given up."""
     async with open_fleet() as fleet:

@@ -64,6 +64,7 @@ async def test_second_leader_with_writes_stops_serving_and_keeps_them(autojump_c
             assert await client.exists("/before")
 
 
+@pytest.mark.slow
 async def test_follower_of_an_outdated_leader_gives_up_its_list(autojump_clock):
     """The outdated leader was removed, so no member of the newer configuration dials it."""
     async with open_ensemble(MemoryNetwork(), peers=2, joiners=2, settings=SETTINGS) as ensemble:

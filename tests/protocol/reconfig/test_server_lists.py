@@ -30,6 +30,7 @@ async def assert_no_leader(ensemble):
     assert ensemble.leader() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "enabled", "crash_s"),
     sample(
@@ -134,6 +135,7 @@ async def test_pending_change_becomes_a_former_list_if_reconfiguration_is_disabl
         assert [each.voters for each in ensemble.peers[leader].former] == [{leader, 5, 6}]
 
 
+@pytest.mark.slow
 async def test_first_change_survives_a_restart_although_it_replaces_every_address(autojump_clock):
     async with open_site() as site:
         ensemble = site.ensemble

@@ -93,6 +93,7 @@ def quarantined(peer):
     return b"".join(peer.disk.quarantine.files.values()) if peer.disk.quarantine else b""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["native", "ZooKeeper"])
 @pytest.mark.parametrize("snapshots", [False, True], ids=["log", "SNAP"])
 @pytest.mark.parametrize("role", ["follower", "observer"])
@@ -135,6 +136,7 @@ def _without_lists(files):
     return files | {"origin": msgspec.json.encode(msgspec.json.decode(files["origin"]) | {"lists": []})}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("origin", ["volume snapshots", "ZooKeeper"])
 def test_members_that_start_together_serve_one_history(origin, length):

@@ -73,6 +73,7 @@ def test_recover_refuses_to_choose_between_ensembles():
         trio.run(restoring.plan_recovery, [one, other])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", [(1,), (3,), (1, 2)])
 def test_restored_servers_do_not_follow_one_that_an_earlier_restore_started(missed, backups, clock, tmp_path):
     """Each server is restored by a command of its own, at its own time, into a new directory."""

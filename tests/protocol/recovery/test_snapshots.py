@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+import pytest
 import trio
 
 from tests.protocol.recovery.disks import PAIR, SlowSnapshots, disk_states, unchecked_ensemble
@@ -80,6 +81,7 @@ async def test_snapshot_is_not_finished_before_the_log_has_its_transactions(auto
         assert set(PAIR) <= set(follower.database.tree.nodes), "half of a multi that is not in the log"
 
 
+@pytest.mark.slow
 def test_truncation_skips_a_snapshot_that_has_later_transactions():
     files = disk_states()["torn snapshot"].files
 

@@ -92,6 +92,7 @@ async def test_leader_outside_peer_view_does_not_disrupt_quorum(autojump_clock: 
         await ensemble.wait_serving()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [3, 20], ids=["DIFF", "SNAP"])
 async def test_election_waits_for_data_after_newest_peer_is_wiped(number: int, autojump_clock: MockClock) -> None:
     """One peer is wiped and another lags: no leader is elected until the peer with all the data returns."""
@@ -120,6 +121,7 @@ async def test_election_waits_for_data_after_newest_peer_is_wiped(number: int, a
         assert names | {"/old"} <= set(tree.nodes)
 
 
+@pytest.mark.slow
 async def test_recovery_from_snapshots_without_logs(autojump_clock: MockClock) -> None:
     """All logs were deleted after a snapshot, and all data in the snapshots is recovered."""
     async with open_ensemble(MemoryNetwork()) as ensemble:

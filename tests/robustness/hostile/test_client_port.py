@@ -100,6 +100,7 @@ async def test_read_only_flag_is_omitted_for_legacy_clients() -> None:
         assert await client.rest() == b""
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("asked", [True, False])
 async def test_tcp_keepalive_follows_setting(asked: bool) -> None:
@@ -151,6 +152,7 @@ async def test_stream_truncated_at_every_byte() -> None:
         assert await server.figure("outstanding_requests") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_stream_split_at_every_byte() -> None:
     """However the stream is cut, the replies are the same."""

@@ -138,6 +138,7 @@ async def test_client_not_reading_watch_events_is_disconnected() -> None:
         assert around.server.reasons() == ["does not read its replies"]
 
 
+@pytest.mark.slow
 async def test_session_expiry_closes_blocked_connection(autojump_clock: MockClock) -> None:
     """The last replies cannot be sent, which must not keep the link open forever."""
     async with net() as around:

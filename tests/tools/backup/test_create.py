@@ -114,6 +114,7 @@ async def test_backup_observer_does_not_count_toward_quorum(autojump_clock: Mock
             await copy(ensemble, network, patience_s=30.0)
 
 
+@pytest.mark.slow
 async def test_backup_retries_with_new_leader(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network, peers=3, limits=SMALL_CHUNKS) as ensemble:
