@@ -46,6 +46,14 @@ def test_list_remove_and_add_members(zookeeper, tmp_path):
     assert back.stdout.splitlines()[3].split()[0] == "3"
 
 
+def test_plain_and_tls_address_may_share_a_port_number_on_two_interfaces(tmp_path):
+    (tmp_path / "auth").write_text("digest:super:secret")
+    line = "server.4=127.0.0.4:1:2:observer;127.0.0.4:3;127.0.0.5:3"
+    with ZooKeeper(3, {"reconfig_enabled": True, "super_digest": DIGEST}) as zookeeper:
+        added = members(zookeeper, "--add", line, "--auth-file", str(tmp_path / "auth"))
+    assert added.exit_code == 0, added.stderr
+
+
 def test_standalone_server_has_no_members():
     with ZooKeeper() as zookeeper:
         assert members(zookeeper).stdout == "a standalone server; it has no members\n"
@@ -61,6 +69,8 @@ def test_standalone_server_has_no_members():
         (["--version", "5"], 2, "applies to a change"),
         (["--remove", "2", "--remove", "3", "--add", "server.4=127.0.0.1:1:2;3"], 1, "--remove in the same command"),
         (["--add", "server.4=127.0.0.1:1:2;3;127.0.0.1:3"], 2, "3 is a TLS port"),
+        (["--add", "server.4=127.0.0.1:1:2;127.0.0.1:3;127.0.0.1:3"], 2, "3 is a TLS port"),
+        (["--add", "server.4=127.0.0.1:1:2;127.0.0.1:3;[::]:3"], 2, "3 is a TLS port"),
         (["--add", "garbage"], 1, "each --add must be like"),
     ],
 )

@@ -18,6 +18,7 @@ from trioquorum.cli.znodes import CommandContext
 from trioquorum.client import Client
 from trioquorum.embedding.addresses import uses_shared_ports
 from trioquorum.errors import Code, ConfigError, RequestFailed
+from trioquorum.transport import WILDCARD_HOSTS
 from trioquorum.wire.zxid import hexadecimal
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config, parse_member
@@ -94,6 +95,10 @@ def _reject_plain_address_on_tls_port(line: str, known: QuorumConfig) -> None:
         added = parse_member(0, line.partition("=")[2])
     except ConfigError:
         return  # The servers reject a malformed line.
+    urls = [each for each in (added.client, added.secure_client) if each]
+    hosts = {url.partition("://")[2].rpartition(":")[0].strip("[]") for url in urls}
+    if len(hosts) > 1 and hosts.isdisjoint(WILDCARD_HOSTS):
+        return  # Two interfaces can use the same port number.
     port = (added.client or "").rpartition(":")[2]
     secure = [added.secure_client] if added.secure_client else [it.secure_client for it in known.members.values()]
     if any(each and each.endswith(f":{port}") for each in secure):
