@@ -5,6 +5,7 @@ it. The tests of the previous release, taken from git, check what its users coul
 guides are that release's too. Cases marked nightly do not run, and internals.py states which tests are left out.
 
 Every failure is a regression, unless releases.toml ties it to a line of the changelog. Exits with 1 if there is one.
+If a test itself is wrong, correct it in VERSION.patch, so that its other checks still run.
 """
 
 import argparse
@@ -53,6 +54,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="previous-") as directory:
         Path(directory).chmod(0o755)  # The operations pages run the product as another user.
         checkout = Checkout(release.commit, Path(directory))
+        checkout.correct_tests(release.version)
         left_out = checkout.find_internal_tests(paths)
         checkout.repair_imports()
         print(*(f"left out: {test} uses {name}" for test, name in left_out.items()), sep="\n", flush=True)
