@@ -58,7 +58,7 @@ _CREATES: Final = (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL)
 
 _REFUSALS: Final[dict[tuple[int, Code], str]] = {
     **{(op, Code.NONODE): "The parent does not exist; create(..., parents=True) creates it." for op in _CREATES},
-    **{(op, Code.NODEEXISTS): "set(path, data) changes a znode, and ensure(path) accepts one." for op in _CREATES},
+    **{(op, Code.NODEEXISTS): "If the znode is persistent, use set(path, data) or ensure(path)." for op in _CREATES},
     (Op.SET_DATA, Code.NONODE): "set changes only an existing znode; create(path, data) makes a new one.",
     (Op.DELETE, Code.NOTEMPTY): "The znode has children; delete(path, recursive=True) deletes them too.",
 }

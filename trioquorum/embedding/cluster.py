@@ -15,7 +15,7 @@ from functools import partial
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import anyio.to_thread
@@ -39,6 +39,7 @@ from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import ConfigError
 from trioquorum.runtime.green_threads import refuse_green_threads
 from trioquorum.runtime.loops import on_trio
+from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.transport import LOOPBACK, Address
 from trioquorum.wire.sasl import DigestClient
 from trioquorum.zab.heartbeats import HEARTBEATS_PER_SESSION_TIMEOUT
@@ -190,9 +191,10 @@ class Cluster:
 
     if not TYPE_CHECKING:  # A type checker would accept every name.
 
-        def __getattr__(self, name: str) -> NoReturn:
+        def __getattr__(self, name: str) -> object:
             advice = "; `with cluster(...) as client` or start() gives the client" if hasattr(Client, name) else ""
-            raise AttributeError(f"'Cluster' object has no attribute {name!r}{advice}", name=name, obj=self)
+            error = AttributeError(f"'Cluster' object has no attribute {name!r}{advice}", name=name, obj=self)
+            return look_up_or_raise(self, super(), name, error)
 
     @property
     def hosts(self) -> str:

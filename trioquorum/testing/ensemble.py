@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
@@ -32,6 +32,7 @@ from trioquorum.config.security import AuthSettings
 from trioquorum.events import Event
 from trioquorum.limits import Limits, Throttles
 from trioquorum.partitions import pairs_between
+from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
 from trioquorum.testing.network import (
@@ -95,12 +96,13 @@ class MemoryEnsemble:
 
     if not TYPE_CHECKING:  # A type checker would accept every name.
 
-        def __getattr__(self, name: str) -> NoReturn:
+        def __getattr__(self, name: str) -> object:
             advice = {
                 "hosts host port url address load tree": "there are no sockets; use `async with ensemble.client()`",
                 "pause resume expire wipe": "only ZooKeeper and the fixtures have it; use partition([id]) or crash(id)",
             }
-            raise missing_attribute_error(self, name, advice)
+            error = missing_attribute_error(self, name, advice)
+            return look_up_or_raise(self, super(), name, error)
 
     # Starting and stopping
 

@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 import trio
 
@@ -34,6 +34,7 @@ from trioquorum.portable import after_fork, open_files_max, raise_open_file_limi
 from trioquorum.process.clocks import monotonic_s
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
+from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
 from trioquorum.testing.configuration import ReservedPort, SettingsInput, build_configs, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork
@@ -119,12 +120,13 @@ class ZooKeeper:
 
     if not TYPE_CHECKING:  # A type checker would accept every name.
 
-        def __getattr__(self, name: str) -> NoReturn:
+        def __getattr__(self, name: str) -> object:
             advice = {
                 "client connect": "connect any client to `hosts`, or use the fixture zookeeper_client",
                 "wait_serving wait_until": "reading `leader` waits for an election",
             }
-            raise missing_attribute_error(self, name, advice)
+            error = missing_attribute_error(self, name, advice)
+            return look_up_or_raise(self, super(), name, error)
 
     # Addresses
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from trioquorum.client.advice import add_argument_advice, list_parameters_on_mismatch, missing_attribute_error
 from trioquorum.client.blocking.blocks import own_acquisitions
@@ -21,6 +21,7 @@ from trioquorum.client.session import Session
 from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Result, Transaction as AsyncTransaction
 from trioquorum.client.watches import Watcher
 from trioquorum.errors import Code, RequestFailed
+from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.wire.records import Op
 
 P = ParamSpec("P")
@@ -94,8 +95,9 @@ class Client:
 
     if not TYPE_CHECKING:  # A type checker would accept every name.
 
-        def __getattr__(self, name: str) -> NoReturn:
-            raise missing_attribute_error(self, name, "trioquorum.client.blocking")
+        def __getattr__(self, name: str) -> object:
+            error = missing_attribute_error(self, name, "trioquorum.client.blocking")
+            return look_up_or_raise(self, super(), name, error)
 
     def start(self) -> Self:
         """Open the client, unless it is open. With ``wait=False`` it connects in the background.
