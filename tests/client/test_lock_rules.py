@@ -176,6 +176,19 @@ def test_locks_of_a_multi_lock_are_lost_and_reported_together():
     assert (sibling.gone, sibling.overdue_in_s) == ("", 10)
 
 
+def test_report_listeners_of_all_siblings_hear_each_report_of_a_loss():
+    hold, sibling = multi_lock()
+    heard = []
+    hold.report_listeners.append(lambda: heard.append("own"))
+    sibling.report_listeners.append(lambda: heard.append("sibling"))
+    hold.report_loss()
+    hold.lose("deleted")
+    assert not heard
+    hold.report_loss()
+    hold.report_loss()
+    assert heard == ["own", "sibling"] * 2
+
+
 def test_listeners_hear_once_of_the_loss_and_once_of_the_deletion():
     hold, heard = Hold(Lease()), []
     hold.listeners.append(lambda: heard.append((hold.reason, hold.gone)))
