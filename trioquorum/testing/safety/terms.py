@@ -526,7 +526,7 @@ class Memberships:
         elif isinstance(event, events.StateChanged):
             leader = self._led_by.pop(peer, None)
             if leader is not None and event.reason.startswith(ENDED_BY):
-                self._check_ends(peer, leader)
+                self._check_ends(peer, leader, was_observing=event.old == "observing")
         if not isinstance(event, events.PeerStarted | events.MembershipProposed | events.MembershipChanged):
             return
         self._check_on_disk(peer)
@@ -568,13 +568,14 @@ class Memberships:
             config=config,
         )
 
-    def _check_ends(self, peer: int, leader: int) -> None:
+    def _check_ends(self, peer: int, leader: int, *, was_observing: bool) -> None:
         """Check that a reconfiguration ends only the roles that it affects; else each would be an outage (§19.6)."""
         old, new = self._changed.get(peer), self._known[peer]
         if old is None or leader not in old.voters or leader not in new.voters:
             return
         stays = old.members[leader].quorum == new.members[leader].quorum
-        same_role = (peer in old.observers) == (peer in new.observers)
+        # A joiner follows without a vote, even if its own file makes it an observer (§19.10).
+        same_role = was_observing == (peer in old.observers) == (peer in new.observers)
         invariant(
             not (stays and same_role),
             "a change of members ends only the roles that it changes",
