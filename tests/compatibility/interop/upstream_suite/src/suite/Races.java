@@ -2,6 +2,7 @@ package suite;
 
 import java.time.Duration;
 import java.util.Comparator;
+import java.util.List;
 import java.util.concurrent.CountDownLatch;
 import java.util.stream.Collectors;
 import javassist.CannotCompileException;
@@ -48,6 +49,13 @@ public final class Races {
         replaceCalls(names.getDeclaredMethod("checkConnectState"), "Duration.ofSeconds", "$_ = $proceed(5L);");
         names.writeFile(out);
 
+        // The watcher wakes the test before it records the last state.
+        CtClass session = pool.get("org.apache.zookeeper.test.SessionTest");
+        session.defrost();
+        String compare = "{ suite.Races.awaitSize((java.util.List) $2, ((java.util.List) $1).size()); $proceed($$); }";
+        replaceCalls(session.getDeclaredMethod("testSessionStateNoDupStateReporting"), "Assertions.assertEquals", compare);
+        session.writeFile(out);
+
         // Each server's thread must read the property with its admin port before the next server's port replaces it.
         CtClass ensemble = pool.get("org.apache.zookeeper.server.quorum.QuorumPeerTestBase");
         ensemble.defrost();
@@ -75,6 +83,10 @@ public final class Races {
 
     public static void awaitMoreServers(int count) {
         Awaitility.await().atMost(Duration.ofMinutes(1)).until(() -> countServers() > count);
+    }
+
+    public static void awaitSize(List<?> list, int size) {
+        Awaitility.await().atMost(Duration.ofMinutes(1)).until(() -> list.size() >= size);
     }
 
     /** Waits until every member serves. A leader refuses to remove a member while another one is still starting. */
