@@ -147,6 +147,9 @@ async def _replace_disk(nemesis: Nemesis, peer: int) -> None:
     """Cut a peer's power, and give it an empty disk."""
     nemesis.power_off(peer)
     await nemesis.ensemble.wait_down(peer)
+    while nemesis.ensemble.peers[peer].running:  # Another fault was waiting to restart it.
+        nemesis.power_off(peer)
+        await nemesis.ensemble.wait_down(peer)
     nemesis.ever_damaged.add(peer)
     nemesis.ensemble.peers[peer].disk = nemesis.new_disk(peer)
     nemesis.ensemble.safety.wiped(peer)
