@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from trioquorum.client.callbacks import LOGGER
@@ -30,9 +31,6 @@ from trioquorum.runtime import loops
 REPEAT_INTERVAL_S: Final = 0.25
 REPEATS_PER_INTERVAL_MAX: Final = 8
 """Consecutive awaits that are cancelled at once. The limit keeps a loop that swallows them all from spinning."""
-GROUP_TURNS: Final = 8
-"""Turns of the event loop that a task group's children get before the first cancellation. Whatever loses the lock often
-fails a child too, and from Python 3.13 a group with a failed child repeats a cancellation, which interrupts cleanup."""
 
 
 class OneShotScope:
@@ -53,7 +51,6 @@ class OneShotScope:
         self._timer: asyncio.TimerHandle | None = None  # set once the block is told to stop
         self._has_seen_loss = self._is_overdue = self._has_warned = False
         self._repeats_left = 0
-        self._group_turns_left = GROUP_TURNS
         self._exempt_errors: list[BaseException] = []
         self._task_groups: set[object] = set()  # those that the task has waited for while a scope was cancelled
 
@@ -84,29 +81,38 @@ class OneShotScope:
             self._deliver(task)
             loops.call_after_step(task, self._follow_task)
 
-    def _deliver_if_open(self) -> None:
-        if (task := self._task) is not None and not task.done():
-            self._deliver(task)
-
     def _deliver(self, task: asyncio.Task[Any]) -> None:
         if task is asyncio.current_task():  # A running task cannot be inspected.
             return
         if (group := loops.find_awaited_task_group(task)) is not None and not _handles_cancellation(task):
             self._task_groups.add(group)
-            if not self._interrupted and self._group_turns_left and sys.version_info >= (3, 13):
-                self._group_turns_left -= 1
-                task.get_loop().call_soon(self._deliver_if_open)
-                return
         if not self._interrupted and self._may_interrupt(task):
             interrupted = [each for each in self._stack if not each._interrupted]
             for each in interrupted:
                 each._interrupted, each._baseline = interrupted, self._baseline
+            if group is not None and sys.version_info >= (3, 13):
+                for child in loops.find_group_children(group):
+                    child.add_done_callback(partial(self._withdraw_if_child_saw_loss, task, interrupted))
             task.cancel()
         if self._interrupted:
             for each in self._stack[self._stack.index(self) :]:
                 if each._interrupted:
                     each._start_timeout(task)
                     each._repeat()
+
+    def _withdraw_if_child_saw_loss(
+        self, task: asyncio.Task[Any], interrupted: list["OneShotScope"], child: asyncio.Task[Any]
+    ) -> None:
+        """Withdraw the cancellation if a task group will raise the loss in its place.
+
+        From Python 3.13, a group with a failed child repeats a cancellation, which would interrupt the cleanup after
+        the group. Its other children have been cancelled by then.
+        """
+        error = None if child.cancelled() else child.exception()
+        if interrupted and error is not None and any(each._is_loss(error) for each in self._stack):
+            interrupted.clear()
+            task.uncancel()
+            self._record_seen_loss(task)
 
     def _count_cancellations(self, task: asyncio.Task[Any]) -> int:
         """Return ``Task.cancelling`` without the cancellations of task groups, which the program did not send."""

@@ -115,10 +115,15 @@ def has_leaked_cancellation(group: object) -> bool:
     return sys.version_info < (3, 13) and bool(getattr(group, "_parent_cancel_requested", False))
 
 
+def find_group_children(group: object) -> list[Any]:
+    """Return the tasks for which an ``asyncio.TaskGroup`` still waits."""
+    return list(getattr(group, "_tasks", ()))
+
+
 def find_cancelled_children(task: Any) -> list[Any]:
     """Return the cancelled tasks that an asyncio task awaits: directly, in ``gather`` or in a group."""
     if (group := find_awaited_task_group(task)) is not None:
-        return list(getattr(group, "_tasks", ())) if getattr(group, "_aborting", False) else []
+        return find_group_children(group) if getattr(group, "_aborting", False) else []
     waiter = getattr(task, "_fut_waiter", None)
     children = [each for each in getattr(waiter, "_children", [waiter]) if hasattr(each, "cancelling")]
     return [each for each in children if not each.done() and each.cancelling()]
