@@ -1,5 +1,6 @@
 """A few quick classes of the upstream test suites, and their harness. ``ops/nightly upstream`` runs them all."""
 
+import csv
 from pathlib import Path
 
 import pytest
@@ -9,11 +10,13 @@ from tests.compatibility.interop.upstream_suite.results import (
     ALL_METHODS,
     CLASSES,
     EXCLUDED,
+    HERE,
     INTENDED,
     INTENDED_FAILURES,
     OURS,
     REFEREE,
     count,
+    tabulate,
 )
 from tests.compatibility.interop.upstream_suite.running import run_suite
 from tests.kit.samples import sample
@@ -60,6 +63,11 @@ def test_only_passing_tests_count_as_alike(tmp_path):
         ["b", "d", "(class)", "(class)"],
         ["c"],
     ]
+    assert tabulate(tmp_path, [words, unfinished]).splitlines() == [
+        "class\tpassed\tintended\tfailed\tfailed_with_referee",
+        "FourLetterWordsTest\t1\t0\t3\t1",
+        "StatTest\t0\t0\t1\t0",
+    ]
 
 
 EXPECTED = INTENDED_FAILURES["QuorumSSLTest#testOCSP"]
@@ -97,3 +105,12 @@ def test_every_exclusion_has_a_reason_and_deliberate_ones_are_documented():
         assert name in CLASSES
         assert reason.startswith((INTENDED, "internals:", "plug-in:", "harness:", "network:")), test
         assert not reason.startswith(INTENDED) or f"`{name}`" in differences, test
+
+
+def test_the_manual_states_the_recorded_counts():
+    rows = list(csv.DictReader((HERE / "counts.tsv").read_text().splitlines(), delimiter="\t"))
+    passed, intended, failed = (sum(int(row[name]) for row in rows) for name in ("passed", "intended", "failed"))
+    manual = " ".join((Path(__file__).parents[3] / "ops/docs/verification.md").read_text(encoding="utf-8").split())
+    assert [row["class"] for row in rows] == list(CLASSES)
+    assert f"Of {passed + intended + failed:,} tests, {passed:,} pass" in manual
+    assert f"The other {intended} fail on purpose" in manual

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from tests.compatibility.interop.upstream_suite import building
-from tests.compatibility.interop.upstream_suite.results import ALL_METHODS, CLASSES
+from tests.compatibility.interop.upstream_suite.results import ALL_METHODS, CLASSES, tabulate
 from tests.compatibility.interop.upstream_suite.running import run_suite
 
 SUMMARY = "summary.txt"
@@ -69,6 +69,7 @@ def main():
     tally = trio.run(run_until_signalled, selected, out, options)
     if tally is None:
         return 130
+    (out / "counts.tsv").write_text(tabulate(out, selected))
     (out / SUMMARY).write_text(f"{tally.summary()}\n")
     print(tally.summary())
     return 1 if tally.failed or not (tally.passed or tally.intended) else 0

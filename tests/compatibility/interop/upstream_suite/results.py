@@ -93,3 +93,10 @@ def count(out, names):
             else:
                 (tally.intended if reason else tally.failed).append(f"{label}: {message}")
     return tally
+
+
+def tabulate(out, names):
+    """Return a table of the counts of each class. ``counts.tsv`` in this directory is that of the latest full run."""
+    rows = [("class", *Tally._fields)]
+    rows += [(simple_name(name), *map(len, count(out, [name]))) for name in names]
+    return "".join("\t".join(map(str, row)) + "\n" for row in rows)
