@@ -70,7 +70,8 @@ class Term:
     async def repeat(self, step):
         """Write after each ``step()``, and ignore refusals, so that only a cancellation ends the loop."""
         try:
-            while self.recipe not in self.instance.stopped:
+            # A stop reaches the work of a Partition a few turns later, because that is a task of its own.
+            while not (self.recipe in self.instance.stopped and asyncio.current_task().cancelling()):
                 await step()
                 with suppress(RequestFailed):
                     await self.write()
