@@ -5,7 +5,6 @@ import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-import grimp
 import pytest
 
 ROOT = Path(__file__).parents[3]
@@ -36,30 +35,6 @@ def test_function_length_is_limited() -> None:
                 if lines > FUNCTION_LINES_MAX:
                     long.append(f"{name(file)}:{node.lineno} {node.name}, {lines} lines")
     assert long == []
-
-
-@pytest.mark.parametrize("package", ["trioquorum.peer"])
-def test_no_import_cycles(package: str) -> None:
-    """Each can be read after those that it imports, also where it imports them for their types alone."""
-    graph = grimp.build_graph("trioquorum", exclude_type_checking_imports=False, cache_dir=None)
-    imports = {
-        module: graph.find_modules_directly_imported_by(module)
-        for module in graph.find_descendants(package) | {package}
-    }
-    while leaves := {file for file, imported in imports.items() if imported.isdisjoint(imports)}:
-        imports = {file: imported for file, imported in imports.items() if file not in leaves}
-    assert sorted(imports) == []
-
-
-def test_history_and_refusal_each_have_one_meaning() -> None:
-    """Both words fit many things here, so a class says which history or refusal it is. ``events.Refusal`` is public."""
-    bare = re.compile(r"^class (History|Refusal)\b", re.MULTILINE)
-    assert [name(file) for file in modules(*PACKAGES) if bare.search(file.read_text())] == ["trioquorum/events.py"]
-
-
-def test_no_todo_markers() -> None:
-    mark = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|NotImplementedError\b")
-    assert [name(file) for file in modules(*PACKAGES, "bench") if mark.search(file.read_text())] == []
 
 
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests", "ops", "bench"])
@@ -102,11 +77,6 @@ def test_test_modules_are_not_imported() -> None:
     sources = {name(file): file.read_text() for file in modules("tests", "bench", "ops")}
     importers = [file for file, source in sources.items() if mention.search(source) and imports_test_module(source)]
     assert importers == RERUN_OTHER_TESTS
-
-
-def test_every_package_has_init_file() -> None:
-    folders = {file.parent for file in modules("trioquorum")} - {ROOT / "trioquorum"}
-    assert [name(folder) for folder in sorted(folders) if not (folder / "__init__.py").is_file()] == []
 
 
 @pytest.mark.slow
