@@ -36,7 +36,7 @@ MODULES: Final = (
     "transports/trioquorum_transports/framed_socket.py",
     "trioquorum/framing.py",
     "trioquorum/invariants.py",
-    "trioquorum/metrics.py",
+    "trioquorum/metrics/collector.py",
     "trioquorum/peer/frame_queue.py",
     "trioquorum/pipeline/connection_state.py",
     "trioquorum/pipeline/learner_effects.py",

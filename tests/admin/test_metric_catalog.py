@@ -13,8 +13,8 @@ from trioquorum import events
 from trioquorum.admin.metrics_text import prometheus
 from trioquorum.admin.server import Admin
 from trioquorum.admin.settings import AdminSettings
-from trioquorum.metric_catalog import CATALOG, COUNTER, EVENT_METRICS, GAUGE, QUANTILE, SUMMARY, TEXT
-from trioquorum.metrics import Metrics, Summary, flatten
+from trioquorum.metrics.catalog import CATALOG, COUNTER, EVENT_METRICS, GAUGE, QUANTILE, SUMMARY, TEXT
+from trioquorum.metrics.collector import Metrics, Summary, flatten
 from trioquorum.peer.run import serve
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork

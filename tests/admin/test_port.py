@@ -17,7 +17,7 @@ from trioquorum.admin.settings import AdminSettings, build_admin_settings
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.metrics import Summary, flatten
+from trioquorum.metrics.collector import Summary, flatten
 
 UPGRADE = ("Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13")
 KEY = "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="

@@ -32,7 +32,7 @@ from trioquorum.errors import CorruptLog, DiskFailed, PeerProtocolError, RoleEnd
 from trioquorum.events import DatabaseLoaded, DataQuarantined, DigestMismatch, LogTruncated, LogUnusable, SnapshotTaken
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import SLICE_WRITE_NODES, Limits
-from trioquorum.metrics import Metrics, flatten
+from trioquorum.metrics.collector import Metrics, flatten
 from trioquorum.storage.applier import CommittedLog
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk

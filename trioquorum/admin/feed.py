@@ -21,7 +21,7 @@ import msgspec
 
 from trioquorum import events as kinds
 from trioquorum.events import Event
-from trioquorum.refusals import ActiveRefusal
+from trioquorum.metrics.refusals import ActiveRefusal
 
 FEED_VERSION: Final = 1
 """Incremented for changes that an older page would misinterpret."""

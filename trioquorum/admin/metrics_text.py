@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from trioquorum.admin.http import Answer
-from trioquorum.metric_catalog import QUANTILE, QUANTILES, SUMMARY, TEXT, find_metric
-from trioquorum.metrics import Summary
+from trioquorum.metrics.catalog import QUANTILE, QUANTILES, SUMMARY, TEXT, find_metric
+from trioquorum.metrics.collector import Summary
 from trioquorum.portable import resident_bytes
 
 EXPORTED_QUANTILES: Final = ("p50", "p90", "p99")

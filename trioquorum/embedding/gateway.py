@@ -17,8 +17,8 @@ from trioquorum.config import ServerConfig
 from trioquorum.embedding.relay import ByteChannel, relay
 from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import LinkClosed, PeerProtocolError
+from trioquorum.metrics.refusals import LINE_PREFIX, ActiveRefusal
 from trioquorum.peer.election_links import strip_port
-from trioquorum.refusals import LINE_PREFIX, ActiveRefusal
 from trioquorum.server.four_letter import NOT_SERVING
 from trioquorum.transport import Address, Link, Listener, Transports
 

@@ -46,12 +46,12 @@ from trioquorum.embedding.status import ClusterStatus, explain_refusals, summari
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
 from trioquorum.host_names import is_ip
+from trioquorum.metrics.refusals import ActiveRefusals
 from trioquorum.peer.context import Surroundings, open_disks
 from trioquorum.peer.election_links import is_unresolved
 from trioquorum.peer.leadership import Leadership
 from trioquorum.peer.members import Members
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.refusals import ActiveRefusals
 from trioquorum.storage.disk import Disk
 from trioquorum.transport import LOOPBACK, Address
 

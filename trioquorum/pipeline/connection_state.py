@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final, Protocol
 
-from trioquorum.metrics import Summary
+from trioquorum.metrics.collector import Summary
 from trioquorum.pipeline.stats import Traffic
 from trioquorum.wire.client import event_frame
 

@@ -18,7 +18,7 @@ import trio
 
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.config.settings import FOUR_LETTER_WORDS, DefaultWords, Settings
-from trioquorum.metrics import flatten
+from trioquorum.metrics.collector import flatten
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service

@@ -4,7 +4,7 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final
 
-from trioquorum.metric_catalog import QUANTILES
+from trioquorum.metrics.catalog import QUANTILES
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
 from trioquorum.portable import open_files_max

@@ -12,7 +12,7 @@ from typing import Final
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.metrics import Metrics
+from trioquorum.metrics.collector import Metrics
 from trioquorum.pipeline.auth import Authentication
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import FRAME_BYTES, LeaderService

@@ -115,8 +115,8 @@ def test_hot_imports_are_bound_to_constants_except_as_types(compiling: ModuleTyp
 
 def test_compiler_reads_only_imported_modules(compiling: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
-    read = compiling.imported_by(["trioquorum/metrics.py"])
-    assert read == ["trioquorum/events.py", "trioquorum/metric_catalog.py", "trioquorum/refusals.py"]
+    read = compiling.imported_by(["trioquorum/metrics/collector.py"])
+    assert read == ["trioquorum/events.py", "trioquorum/metrics/catalog.py", "trioquorum/metrics/refusals.py"]
 
 
 # ----------------------------------------------------------------------------------------------------------------------

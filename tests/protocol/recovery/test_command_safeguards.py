@@ -27,9 +27,9 @@ from tests.tools.monitor import test_refusals as refusals, test_status as status
 from trioquorum.admin import http as admin_http
 from trioquorum.config.zookeeper import rewriting
 from trioquorum.embedding import server as embedded
+from trioquorum.metrics.refusals import ActiveRefusals
 from trioquorum.offline import logs
 from trioquorum.peer import run as peer_run
-from trioquorum.refusals import ActiveRefusals
 from trioquorum.storage import async_log_file, disk, set_aside, verdict
 from trioquorum.storage.advice import Diagnosis
 from trioquorum.storage.system import System

@@ -10,7 +10,7 @@ from trioquorum.errors import Code
 from trioquorum.events import Event, Events
 from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
-from trioquorum.metrics import Metrics
+from trioquorum.metrics.collector import Metrics
 from trioquorum.pipeline.auth import Authentication
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService

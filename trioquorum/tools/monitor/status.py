@@ -13,7 +13,7 @@ from trioquorum.client.four_letter import four_letter_word, read_mntr, read_srvr
 from trioquorum.config import PeerSpec
 from trioquorum.embedding.addresses import QUORUM as SHARED_PORT_SCHEME
 from trioquorum.errors import ConfigError, TrioquorumError
-from trioquorum.refusals import ActiveRefusal, parse_refusals
+from trioquorum.metrics.refusals import ActiveRefusal, parse_refusals
 from trioquorum.tools.monitor.liveness import Liveness, has_quorum, judge_silent_voters
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch

@@ -23,8 +23,8 @@ from trioquorum.events import (
     StateChanged,
     SyncProgress,
 )
-from trioquorum.metric_catalog import COUNTER, EVENT_METRICS, SUMMARY, find_metric
-from trioquorum.refusals import ActiveRefusals
+from trioquorum.metrics.catalog import COUNTER, EVENT_METRICS, SUMMARY, find_metric
+from trioquorum.metrics.refusals import ActiveRefusals
 
 AVERAGE_DIGITS: Final = 4
 

@@ -19,7 +19,7 @@ class Metric(NamedTuple):
 QUANTILES: Final = {"p50": 0.5, "p90": 0.9, "p95": 0.95, "p99": 0.99, "p999": 0.999}
 
 EVENT_METRICS: Final = {
-    # The event handlers in ``metrics.py`` update these values.
+    # The event handlers in ``collector.py`` update these values.
     "looking_count": Metric(COUNTER, "Times that this peer began to look for a leader"),
     "diff_count": Metric(COUNTER, "Learners synchronized by DIFF"),
     "snap_count": Metric(COUNTER, "Learners synchronized by SNAP"),

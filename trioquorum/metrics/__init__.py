@@ -1,0 +1,1 @@
+"""A server's metrics: their ``catalog``, the ``collector`` that derives them from events, and active ``refusals``."""
