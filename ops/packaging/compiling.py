@@ -34,7 +34,7 @@ from typing import Any, Final
 
 MODULES: Final = (
     "transports/trioquorum_transports/framed_socket.py",
-    "trioquorum/framing.py",
+    "trioquorum/net/framing.py",
     "trioquorum/invariants.py",
     "trioquorum/metrics/collector.py",
     "trioquorum/peer/frame_queue.py",

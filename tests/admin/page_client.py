@@ -10,7 +10,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 
 from trioquorum.admin.controls import CONTROL_PROTOCOL, AnyControlCommand
 from trioquorum.admin.feed import AnyFrame, EnsembleState, Past, Snapshot, decode_frames, encode
-from trioquorum.framing import FrameSplitter
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.tools.monitor.feed_reader import FeedReader, open_feed
 
 # ----------------------------------------------------------------------------------------------------------------------

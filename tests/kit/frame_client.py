@@ -9,7 +9,7 @@ import anyio
 import trio
 
 from tests.kit.raw_clients import REPLY, buffer, connect_frame, request, text
-from trioquorum.framing import FrameSplitter
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.testing import LinkStream, MemoryEnsemble, dial_over
 from trioquorum.transport import Address
 from trioquorum.wire.records import ConnectResponse, Op

@@ -9,8 +9,8 @@ from typing import Any, Final
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed
-from trioquorum.host_names import resolve_host
-from trioquorum.listening import bind_available
+from trioquorum.net.host_names import resolve_host
+from trioquorum.net.listening import bind_available
 from trioquorum.polling.backends import wait_any
 from trioquorum.portable import WOULD_BLOCK, accept_connection, socket_error
 from trioquorum.transport import Address

@@ -17,7 +17,7 @@ from trioquorum.admin.identities import Authenticator
 from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
-from trioquorum.framing import FrameSplitter
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.tree.acl import Identity
 

@@ -18,8 +18,8 @@ import msgspec
 from trioquorum.client.advice import add_refusal_advice
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
 from trioquorum.errors import Code, LocalProtocolError, PeerProtocolError, RequestFailed
-from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.wire.client import frame
 from trioquorum.wire.records import (
     ConnectRequest,

@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from trioquorum.host_names import is_ip, resolve_host
+from trioquorum.net.host_names import resolve_host
+from trioquorum.net.ip_addresses import is_ip
 from trioquorum.transport import Address, Listener, Transport
 
 

@@ -45,8 +45,8 @@ from trioquorum.embedding.shared_port import WATCH_TIMEOUT_S, SharedPort
 from trioquorum.embedding.status import ClusterStatus, explain_refusals, summarize
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
-from trioquorum.host_names import is_ip
 from trioquorum.metrics.refusals import ActiveRefusals
+from trioquorum.net.ip_addresses import is_ip
 from trioquorum.peer.context import Surroundings, open_disks
 from trioquorum.peer.election_links import is_unresolved
 from trioquorum.peer.leadership import Leadership

@@ -10,7 +10,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.membership import shares_no_address
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events, OwnNameIsLoopback
-from trioquorum.host_names import resolve_host
+from trioquorum.net.host_names import resolve_host
 from trioquorum.storage.epochs import Membership
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
 from trioquorum.zab.quorum import Member, QuorumConfig

@@ -9,7 +9,7 @@ from typing import Final, Protocol, runtime_checkable
 import trio
 
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError
-from trioquorum.framing import FrameSplitter
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.server.tls.handshake import describe_tls_error, is_refusal
 from trioquorum.server.tls.session import TlsSession
 from trioquorum.transport import ByteLink, FrameHandler

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Final
 
 import trioquorum
-from trioquorum import __version__, framing
+from trioquorum import __version__
+from trioquorum.net import framing
 
 BUILD: Final = __version__ if framing.__file__.endswith(".py") else f"{__version__}+compiled"
 """The version as servers and commands report it."""

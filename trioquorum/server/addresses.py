@@ -3,8 +3,8 @@
 import socket
 from typing import Final
 
-from trioquorum.host_names import resolve_host_blocking
-from trioquorum.listening import bind_available, wildcard_addresses
+from trioquorum.net.host_names import resolve_host_blocking
+from trioquorum.net.listening import bind_available, wildcard_addresses
 from trioquorum.transport import WILDCARD_HOSTS
 
 _MAPPED: Final = "::ffff:"

@@ -17,7 +17,7 @@ import trio
 
 from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
-from trioquorum.listening import BACKLOG
+from trioquorum.net.listening import BACKLOG
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket

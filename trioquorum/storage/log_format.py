@@ -25,8 +25,8 @@ import msgspec
 from librt.strings import BytesWriter, write_i32_be, write_i64_be
 
 from trioquorum.errors import CorruptLog
-from trioquorum.framing import LONG_BYTES
 from trioquorum.limits import REQUEST_BYTES_MAX
+from trioquorum.net.framing import LONG_BYTES
 from trioquorum.wire.txn import payload_zxid
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 

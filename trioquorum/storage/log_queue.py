@@ -27,10 +27,10 @@ from collections.abc import Callable
 from functools import partial
 
 from trioquorum.events import Events, SlowFlush
-from trioquorum.framing import LONG_BYTES
 from trioquorum.invariants import broken
 from trioquorum.limits import Limits
 from trioquorum.metrics.collector import Summary
+from trioquorum.net.framing import LONG_BYTES
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.portable import POLLIN
 from trioquorum.storage.async_log_file import NowaitFile

@@ -26,6 +26,7 @@ from typing import Final, Literal
 import msgspec
 
 from trioquorum.errors import Code, ConfigError, MemberIdTooLarge, RequestFailed
+from trioquorum.net.ip_addresses import is_loopback
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.membership import reconfiguration_version
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -266,11 +267,6 @@ def _reject_duplicate_addresses(members: Iterable[Member]) -> None:
                 if key in used:
                     raise ConfigError(f"{address} is used twice; use distinct ports")
                 used.add(key)
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether ``host`` is a loopback address or ``localhost``, without resolving names."""
-    return host in ("localhost", "::1") or (host.startswith("127.") and host.replace(".", "").isdecimal())
 
 
 def _parse_hosts(address: str) -> list[str]:

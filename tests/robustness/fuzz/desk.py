@@ -8,9 +8,9 @@ from typing import Final
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.errors import Code
 from trioquorum.events import Event, Events
-from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
 from trioquorum.metrics.collector import Metrics
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.pipeline.auth import Authentication
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.leader import LeaderService

@@ -23,8 +23,8 @@ from tests.kit.raw_clients import (
     text,
 )
 from trioquorum.errors import LinkClosed
-from trioquorum.framing import FrameSplitter
 from trioquorum.limits import Limits
+from trioquorum.net.framing import FrameSplitter
 from trioquorum.server.stream_clients import remote_ip
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.records import Op

@@ -20,7 +20,7 @@ import trio
 from trioquorum.config.security import LinkSettings, TlsSettings
 from trioquorum.errors import ConfigError, PeerProtocolError
 from trioquorum.events import CertificatesKept, CertificatesReloaded, CertificateUsed, Events
-from trioquorum.host_names import resolve_host, reverse_lookup
+from trioquorum.net.host_names import resolve_host, reverse_lookup
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.server.tls import key_stores
 from trioquorum.server.tls.cipher_suites import apply_cipher_suites

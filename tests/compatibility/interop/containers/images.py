@@ -32,7 +32,7 @@ def build_images(_cache, scratch):
     report(f"building the Containerfile on {'a SUBSTITUTE for' if is_substitute else 'the real'} {BASE}")
     _check_build_context(scratch)
     _build(SERVER, ROOT, CONTAINERFILE)
-    program = "import cramjam, cryptography, gssapi, trioquorum.framing as hot; print(hot.__file__)"
+    program = "import cramjam, cryptography, gssapi, trioquorum.net.framing as hot; print(hot.__file__)"
     module = run("podman", "run", "--rm", "--network=none", SERVER, "python", "-c", program)
     require(module.endswith(".so"), f"the image is not compiled: it imports {module}")
     report("the image is compiled, and its three extras import")

@@ -10,11 +10,12 @@ import socket
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
-from ipaddress import ip_address
 from socket import IPPROTO_TCP, NI_NAMEREQD, SOCK_STREAM, AddressFamily
 from typing import Any, Final, TypeVar, cast
 
 import trio
+
+from trioquorum.net.ip_addresses import is_ip
 
 REFRESH_TIMEOUT_S: Final = 0.2
 """How long to wait for a fresh result when a cached one exists."""
@@ -139,12 +140,3 @@ async def reverse_lookup(ip: str) -> str:
         return name
 
     return await _dns_cache().resolve((ip, "name"), query)
-
-
-def is_ip(host: str) -> bool:
-    """Return whether ``host`` is a literal IP address rather than a name."""
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import Final
 
-from trioquorum.host_names import Place
+from trioquorum.net.host_names import Place
 from trioquorum.portable import bind_listener
 
 BACKLOG: Final = 1024
