@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from trioquorum.errors import LinkClosed
-from trioquorum.partitions import CutLink, Cuts
+from trioquorum.testing.partitions import CutLink, Cuts
 from trioquorum.testing.server_thread import ThreadNetwork, ThreadTransport
 from trioquorum.transport import Address
 

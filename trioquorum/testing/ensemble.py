@@ -31,7 +31,6 @@ from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.security import AuthSettings
 from trioquorum.events import Event
 from trioquorum.limits import Limits, Throttles
-from trioquorum.partitions import pairs_between
 from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
@@ -44,6 +43,7 @@ from trioquorum.testing.network import (
     dial_over,
     node_name,
 )
+from trioquorum.testing.partitions import pairs_between
 from trioquorum.testing.peer import FailureHandler, Life, MemoryPeer
 from trioquorum.testing.safety import Safety
 from trioquorum.transport import Address

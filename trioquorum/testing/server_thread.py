@@ -14,7 +14,6 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import DigestMismatch, Established, Event, Events, StateChanged
-from trioquorum.partitions import CutLink, Cuts
 from trioquorum.peer.run import Surroundings, serve
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.process.clocks import monotonic_s, wall_clock_ms
@@ -23,6 +22,7 @@ from trioquorum.process.trio_thread import Main, ThreadEnded, TrioThread
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import Effect, MemoryDisk
 from trioquorum.testing.configuration import ReservedPort
+from trioquorum.testing.partitions import CutLink, Cuts
 from trioquorum.testing.shared_clock import SharedClock
 from trioquorum.transport import Address, Transports
 
