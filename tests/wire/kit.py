@@ -9,9 +9,8 @@ from typing import Any
 import msgspec
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire import records, txn as transactions
+from trioquorum.wire import quorum_packet, records, txn as transactions
 from trioquorum.wire.jute import Record
-from trioquorum.wire.quorum import LearnerInfo
 
 VECTORS = Path(__file__).parent / "vectors"
 
@@ -63,11 +62,10 @@ def load_conversation(name: str) -> dict[str, list[Piece]]:
 RECORDS = sorted(
     {
         each
-        for module in (records, transactions)
+        for module in (records, quorum_packet, transactions)
         for each in vars(module).values()
         if isinstance(each, type) and issubclass(each, Record) and each is not Record
-    }
-    | {LearnerInfo},
+    },
     key=lambda each: each.__name__,
 )
 """All record types, for tests that apply to each."""

@@ -1,9 +1,7 @@
-"""ZooKeeper's jute records and constants: first the client protocol (client-protocol §3–§7), then the quorum's."""
+"""ZooKeeper's jute records and constants for the client protocol (client-protocol §3–§7)."""
 
 from enum import IntEnum, IntFlag
-from typing import Annotated, Final
-
-import msgspec
+from typing import Final
 
 from trioquorum.wire.jute import Bool, Buffer, Int, Long, Record, Text, intern_vector
 
@@ -373,32 +371,3 @@ class WhoAmIResponse(Record):
     """The response to whoAmI."""
 
     clients: list[ClientInfo] | None
-
-
-# Leader-learner packets; ``wire/quorum.py`` encodes them.
-
-
-class QuorumPacket(msgspec.Struct, array_like=True, gc=False):
-    """One quorum packet; ``data`` is the body in ZooKeeper's format, ``auth`` the identities of a forwarded request."""
-
-    type: Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)]
-    zxid: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
-    data: bytes | None = None
-    auth: list[tuple[str, str]] | None = None
-
-
-class JutePacket(Record):
-    """A quorum packet in ZooKeeper's jute format."""
-
-    type: Int
-    zxid: Long
-    data: Buffer
-    auth: list[Id] | None
-
-
-class LearnerInfo(Record):
-    """Body of FOLLOWERINFO and OBSERVERINFO: 20 bytes."""
-
-    server_id: Long
-    protocol_version: Int
-    config_version: Long
