@@ -16,7 +16,7 @@ import pytest
 # The modules that ``ops/packaging/compiled`` compiles are such that mypyc can; what it could not is refused, with the
 # reason.
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")

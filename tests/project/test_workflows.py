@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 WORKFLOWS = {file.name.removesuffix("-workflow.yml"): file.read_text() for file in ROOT.glob("ops/*/*-workflow.yml")}
 
 
