@@ -33,17 +33,17 @@ async def test_old_and_new_member_lists_are_kept_until_established(autojump_cloc
     origin = await Origin.load(disk, 1, 0)
     assert not origin.lists
     await origin.join(listed(1, 2, 3), (listed(1, 2, 3),))
-    origin.born = 77
+    origin.cluster_id = 77
     await origin.serve(1, 0x100000000, listed(1, 2, 3))
     assert (await Origin.load(disk, 1, 5)).committed == 0, "the start of an epoch is no transaction"
     await origin.join(listed(1, 2, 3, 4, 5), origin.lists)
     again = await Origin.load(disk, 1, 0x100000009)
     assert voters(again) == [{1, 2, 3}, {1, 2, 3, 4, 5}]
-    assert (again.epoch, again.born) == (1, 77)
+    assert (again.epoch, again.cluster_id) == (1, 77)
     await again.serve(2, 0x100000009, listed(1, 2, 3, 4, 5))
     again = await Origin.load(disk, 1, 0x200000003)
     assert voters(again) == [{1, 2, 3, 4, 5}]
-    assert (again.epoch, again.committed, again.born) == (2, 0x100000009, 77)
+    assert (again.epoch, again.committed, again.cluster_id) == (2, 0x100000009, 77)
     await again.serve(3, 0x200000003)
     assert not (await Origin.load(disk, 1, 0)).lists, "after a reconfiguration the ensemble decides"
 

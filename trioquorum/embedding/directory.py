@@ -65,7 +65,7 @@ async def load_state(disk: Disk, name: str, me: str, wanted: tuple[str, ...]) ->
         address=me,
         wanted=wanted,
         has_data=True,
-        cluster_id=origin.born if origin.epoch else 0,
+        cluster_id=origin.cluster_id if origin.epoch else 0,
         server_id=record.server_id,
         roster=roster,
         pending=to_roster(pending) if pending is not None and pending.version > roster.version else None,

@@ -65,12 +65,12 @@ class Origin:
     """The contents of the ``origin`` file. Changes to the attributes are written by ``save``."""
 
     def __init__(
-        self, disk: Disk, epoch: int = 0, committed: int = 0, lists: Sequence[QuorumConfig] = (), born: int = 0
+        self, disk: Disk, epoch: int = 0, committed: int = 0, lists: Sequence[QuorumConfig] = (), cluster_id: int = 0
     ) -> None:
         self.epoch = epoch
         self.committed = committed
         self.lists = tuple(lists)
-        self.born = born
+        self.cluster_id = cluster_id
         self.gaps: tuple[Gap, ...] = ()
         self.rollbacks: tuple[Gap, ...] = ()
         self.rolled_back = False
@@ -97,7 +97,7 @@ class Origin:
                 msgspec.json.decode(await disk.read(ORIGIN_FILE), type=_File) if ORIGIN_FILE in names else _File(0, "0")
             )
             lists = [alone(my_id)] * file.alone + [parse_config(text) for text in file.lists]
-            origin = cls(disk, file.epoch, int(file.committed, 16), lists, file.born)
+            origin = cls(disk, file.epoch, int(file.committed, 16), lists, file.cluster_id)
         except (msgspec.DecodeError, ConfigError, ValueError) as error:
             raise StorageError(Diagnosis(f"{ORIGIN_FILE} cannot be read: {error}", Remedy.REMOVE_ORIGIN)) from None
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
@@ -107,7 +107,7 @@ class Origin:
         # Newer files that were copied in may have filled a gap.
         origin.gaps = tuple(gap for gap in file.gaps if fork_zxid([gap], last_zxid) is None)
         if ORIGIN_FILE not in names and last_zxid and not zxid_epoch(last_zxid):
-            origin.lists, origin.born = (alone(my_id),), STANDALONE_CLUSTER_ID  # No ensemble writes in epoch 0.
+            origin.lists, origin.cluster_id = (alone(my_id),), STANDALONE_CLUSTER_ID  # No ensemble writes in epoch 0.
         if origin.is_standalone:
             # A standalone server is its own quorum, so everything it logged is committed.
             origin.committed = max(origin.committed, last_zxid if zxid_counter(last_zxid) else 0)
@@ -128,7 +128,7 @@ class Origin:
         return OriginFacts(
             epoch=self.epoch,
             committed=self.committed,
-            cluster_id=self.born,
+            cluster_id=self.cluster_id,
             tracked=self.tracked,
             rolled_back=self.rolled_back,
             is_standalone=self.is_standalone,
@@ -149,7 +149,7 @@ class Origin:
             if not (known and self.lists):
                 self.lists = written_under if known else (*written_under, config)
         file, stored = self._file(), self._stored
-        if (file.born, file.tracked, file.lists) != (stored.born, stored.tracked, stored.lists):
+        if (file.cluster_id, file.tracked, file.lists) != (stored.cluster_id, stored.tracked, stored.lists):
             await self.save()
 
     async def serve(self, epoch: int, committed: int, *lists: QuorumConfig) -> None:
@@ -198,7 +198,7 @@ class Origin:
         return _File(
             self.epoch,
             committed,
-            self.born,
+            self.cluster_id,
             is_alone,
             listed,
             self.gaps,
@@ -216,7 +216,7 @@ class _File(msgspec.Struct, frozen=True):
 
     epoch: int
     committed: str
-    born: int = 0
+    cluster_id: int = msgspec.field(default=0, name="born")
     alone: bool = False
     lists: list[str] = []
     gaps: tuple[Gap, ...] = ()

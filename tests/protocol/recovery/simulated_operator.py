@@ -131,7 +131,7 @@ class Operator:
         peers = self.ensemble.peers
         if self._right is None:
             self._right = max(self.disks, key=lambda peer: (self.disks[peer].holds, bool(self._tree(peer).last_zxid)))
-        cluster_ids = {peer: it.database.origin.born for peer, it in peers.items()}
+        cluster_ids = {peer: it.database.origin.cluster_id for peer, it in peers.items()}
         if leader == self._right or cluster_ids[refuser] != cluster_ids[self._right]:
             return [refuser]
         return [leader, *(peer for peer, it in peers.items() if it.established and it.established.leader == leader)]

@@ -124,7 +124,7 @@ SAFEGUARDS = {
     "a backup of recovered data keeps the cluster id": Safeguard(
         edit(create.back_up_directory, "restored=loaded.origin.rolled_back", "restored=False"),
         case(commands.test_backup_of_recovered_data_restores_a_peer_of_the_same_ensemble),
-        "origin.born ==",
+        "origin.cluster_id ==",
     ),
     "a backup refuses a torn snapshot": Safeguard(
         both(edit(directory._load, "if not salvage:", "if False:"), stub(create, "unexpected_loss")),

@@ -98,7 +98,7 @@ def test_restore_allows_for_the_elections_since_the_backup(tmp_path):
 
 def test_backup_of_recovered_data_restores_a_peer_of_the_same_ensemble():
     files = trio.run(recovered, disk_states()["current"].files)
-    assert loaded(trio.run(restored, files)).origin.born == loaded(files).origin.born
+    assert loaded(trio.run(restored, files)).origin.cluster_id == loaded(files).origin.cluster_id
 
 
 def test_backup_refuses_a_torn_snapshot():

@@ -165,7 +165,7 @@ def state_of(data_dir):
     if not (data_dir / "version-2").exists():
         return None
     loaded = trio.run(load_directory, data_dir)
-    return loaded.zxid, sorted(loaded.tree.nodes), loaded.origin.born, loaded.loss
+    return loaded.zxid, sorted(loaded.tree.nodes), loaded.origin.cluster_id, loaded.loss
 
 
 @pytest.fixture

@@ -110,7 +110,7 @@ def test_data_that_may_be_a_members_gets_a_new_identity_when_served_standalone()
                 db = ensemble.peers[1].database
                 assert set(WRITES) <= set(db.tree.nodes)
                 assert db.last_zxid >> 32 == 1 + FORK_EPOCHS
-                assert db.origin.born
+                assert db.origin.cluster_id
                 await ensemble.stop()
 
     run(0, scenario)

@@ -209,4 +209,4 @@ async def test_copy_has_the_cluster_id_of_its_source(autojump_clock: MockClock) 
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
         await ensemble.wait_serving()
-        assert (await copy(ensemble, network)).cluster_id == ensemble.peers[1].database.origin.born != 0
+        assert (await copy(ensemble, network)).cluster_id == ensemble.peers[1].database.origin.cluster_id != 0

@@ -323,4 +323,4 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
             f"back, or accept the loss with `trioquorum recover {layout.as_arguments()}`"
         )
     write = partial(archive.write, folder, loaded.tree, source=str(layout.snapshots), now_ms=wall_clock_ms())
-    return write(epoch=loaded.current, cluster_id=loaded.origin.born, restored=loaded.origin.rolled_back)
+    return write(epoch=loaded.current, cluster_id=loaded.origin.cluster_id, restored=loaded.origin.rolled_back)
