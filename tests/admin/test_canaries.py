@@ -303,7 +303,7 @@ class Deployment:
             }:  # The command line does that one.
                 self.request("POST", path, login)
 
-    async def converse(self, path, subprotocol):
+    async def query_websocket(self, path, subprotocol):
         asks = [kind(on=True) if kind is feed.AskTrace else kind() for kind in get_args(feed.AnyRequest)]
         query = {"path": "/app", "below": True, "at": "0s", "logins": [f"viewer:{canary('viewer')}"]}
         conversations = {
@@ -393,7 +393,7 @@ def test_no_output_of_a_running_ensemble_contains_a_secret(tmp_path):
         deployment.ask_words()
         deployment.request_all(port)
         for path, endpoint in port._endpoints.items():
-            trio.run(deployment.converse, path, endpoint.subprotocol)
+            trio.run(deployment.query_websocket, path, endpoint.subprotocol)
         found = sorted(commands(typer.main.get_command(cli.app)), key=lambda each: each[0] == ("handover",))
         for name, command in found:
             if name[0] not in OWN_SERVERS:

@@ -187,7 +187,7 @@ async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock)
                 time_ms = rng.randrange(BEGAN_MS, ensemble.now_ms + 3000)
                 at, expected, zxid = format_time(time_ms), ensemble.tree_at(top, time_ms=time_ms), 0
             try:
-                nodes, trailer = await ask(peer, want="tree", path=top, at=at)
+                nodes, trailer = await ask(peer, kind="tree", path=top, at=at)
             except HistoryUnavailable:
                 exists = zxid in ensemble.trees if at.startswith("0x") else time_ms >= BEGAN_MS + 1000
                 lacks = peer.had_transfer or peer.purged or not peer.connected or zxid > peer.committed
@@ -212,7 +212,7 @@ async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_pat
         for path in ensemble.trees[new].keys() - ensemble.trees[old].keys()
     }
     for peer in ensemble.peers:
-        changes, trailer = await ask(peer, want="changes", path="/", below=True, count=0)
+        changes, trailer = await ask(peer, kind="changes", path="/", below=True, count=0)
         assert not [each for each in changes if each["path"].startswith("/lost")]
         shown = {(each["zxid"], each["path"]) for each in changes if each["change"] == "created" and each["request"]}
         assert shown <= created
@@ -220,6 +220,6 @@ async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_pat
         if {each for each in created if int(each[0], 16) >= begins} - shown:
             assert trailer["notes"]
             with pytest.raises(HistoryUnavailable):
-                await ask(peer, want="changes", path="/", below=True, complete=True)
+                await ask(peer, kind="changes", path="/", below=True, complete=True)
         if peer.connected and not peer.had_transfer:
             assert trailer["notes"] == []

@@ -51,7 +51,7 @@ def history(
         if since and first:
             raise ConfigError("--since and --from both set the start; use only one")
         first, last = resolve_moment(since or first), resolve_moment(last)
-        query = HistoryQuery(want="changes", path=path, below=below, first=first, last=last, count=count)
+        query = HistoryQuery(kind="changes", path=path, below=below, first=first, last=last, count=count)
         source = PastSource(options, data_dir, log_dir)
         printer = ChangePrinter(source, collapse=below and not everything)
         try:

@@ -98,7 +98,7 @@ class PastSource:
 
     def tree(self, path: str, at: str, depth: int | None) -> tuple[list[Json], Json]:
         """Return the znodes of a subtree at the moment ``at``, and the trailer."""
-        query = self._prepare_query(HistoryQuery(want="tree", path=path, at=at, depth=depth))
+        query = self._prepare_query(HistoryQuery(kind="tree", path=path, at=at, depth=depth))
         self._verify_named_source()
         if self._data_dir is not None:
             return trio.run(self._read_tree_from_files, query)
@@ -110,7 +110,7 @@ class PastSource:
         Raises:
             ConfigError: there is no such proof, or the moment precedes all transactions.
         """
-        query = self._prepare_query(HistoryQuery(want="tree", path=path, at=at))
+        query = self._prepare_query(HistoryQuery(kind="tree", path=path, at=at))
         nodes, trailer = await self._proven_tree(client, query)
         if not int(trailer["at"]["zxid"], 16):
             raise ConfigError(f"{at} is before the first transaction; to remove a subtree, use `trioquorum delete -r`")
@@ -163,7 +163,7 @@ class PastSource:
         async def verify() -> None:
             async with options.client(random_session_timeout_ms()) as client:
                 if self._data_dir is None:
-                    query = HistoryQuery(want="tree", path="/zookeeper", at="now", depth=0)
+                    query = HistoryQuery(kind="tree", path="/zookeeper", at="now", depth=0)
                     proof = f"{client.session}:{client.session_timeout_ms}:0"
                     await trio.to_thread.run_sync(self._fetch_tree_from_peers, query, proof, abandon_on_cancel=True)
                     return

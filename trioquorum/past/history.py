@@ -62,7 +62,7 @@ class HistoryQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     exists. ``reader`` has the caller's identities, or is None for a caller who may read everything.
     """
 
-    want: Literal["changes", "tree"]
+    kind: Literal["changes", "tree"] = msgspec.field(name="want")
     path: str
     below: bool = False
     first: str = ""
@@ -112,7 +112,7 @@ async def answer(
         StorageError: the files cannot be read.
     """
     query.check(now_ms)
-    if query.want == "tree":
+    if query.kind == "tree":
         await _tree(files, query, now_ms, on_object)
         return
     first, last = await _range(files, query, now_ms)

@@ -40,7 +40,7 @@ OUT_OF_MEMORY: Final = 12
 class HistoryJob(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The worker's input: the query, the locations of the files, and the current time."""
 
-    question: HistoryQuery
+    query: HistoryQuery = msgspec.field(name="question")
     data_dir: str
     log_dir: str
     clients_file: str
@@ -78,7 +78,7 @@ def _run(job: HistoryJob) -> None:
     try:
         files = Files(Path(job.data_dir), Path(job.log_dir))
         more = partial(_next_committed, clients) if job.follow else None
-        trio.run(partial(answer, files, job.question, job.now_ms, write_with_client, more))
+        trio.run(partial(answer, files, job.query, job.now_ms, write_with_client, more))
     except BrokenPipeError:
         os._exit(0)  # The server closed the pipe.
     except (ConfigError, StorageError, OSError) as error:
