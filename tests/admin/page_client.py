@@ -85,7 +85,7 @@ async def controls(page: str) -> AsyncIterator[Controls]:
 
 
 def state_of(peer: int, state: str) -> Callable[[EnsembleState], bool]:
-    return lambda told: any(each.id == peer and each.state == state for each in told.peers)
+    return lambda update: any(each.id == peer and each.state == state for each in update.peers)
 
 
 # ----------------------------------------------------------------------------------------------------------------------

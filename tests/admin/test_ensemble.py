@@ -115,13 +115,13 @@ async def test_controls_pause_and_partition_peers(tmp_path: Path) -> None:
         leader = await role_of(specs, "leading")
         others = tuple(spec for spec in specs if spec.id != leader)
         await hand.order(Partition(groups=[[leader], [spec.id for spec in others]]))
-        await hand.until(lambda told: len(told.groups) == 2)
+        await hand.until(lambda update: len(update.groups) == 2)
         assert await role_of(others, "leading") != leader
         with trio.fail_after(WITHIN_S):
             while (await snapshot_of(str(specs[leader - 1].admin))).role != "looking":
                 await trio.sleep(0.1)
         await hand.order(Heal())
-        await hand.until(lambda told: told.groups == [])
+        await hand.until(lambda update: update.groups == [])
         await role_of(tuple(spec for spec in specs if spec.id == leader), "following")
         await hand.order(Pause(peer=leader))
         await hand.until(state_of(leader, "paused"))

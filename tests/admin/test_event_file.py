@@ -31,15 +31,15 @@ async def test_event_file_records_last_alive_time(tmp_path, monkeypatch):
         await until(lambda: not touched_long_ago())
         nursery.cancel_scope.cancel()
     os.utime(file, (LONG_AGO_S, LONG_AGO_S))
-    told = [(frame.wall_ms, frame.fact["event"]) for frame in read_past(file, 1000)]
-    assert told == [(5, "peer_started"), (LONG_AGO_S * 1000, "was_alive")]  # as of a peer that has ended
+    recorded = [(frame.wall_ms, frame.fact["event"]) for frame in read_past(file, 1000)]
+    assert recorded == [(5, "peer_started"), (LONG_AGO_S * 1000, "was_alive")]  # as of a peer that has ended
 
     async with trio.open_nursery() as nursery:
         second = EventFile(file, 1000, LONG_AGO_S * 1000 + 1, tracks_liveness=True)
         nursery.start_soon(second.run)
         second.add(LONG_AGO_S * 1000 + 9, STARTED)
         await until(lambda: not touched_long_ago())
-        assert [(frame.wall_ms, frame.fact["event"]) for frame in await second.before()] == told
+        assert [(frame.wall_ms, frame.fact["event"]) for frame in await second.before()] == recorded
         nursery.cancel_scope.cancel()
 
 

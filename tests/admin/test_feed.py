@@ -63,9 +63,9 @@ async def test_feed_sends_snapshot_then_events(tmp_path: Path) -> None:
             assert [(member.id, member.admin) for member in snapshot.members][2] == (3, "http://127.0.0.1:8083")
             scene.events.emit(VOTE)
             scene.events.emit(kinds.Elected(leader=3, round=4, voters=(2, 3), duration_ms=5))
-            told = await frames(page, 2)
-            assert facts(told)[0] == VOTE
-            assert [frame.seq for frame in told if isinstance(frame, EventFrame)] == [2, 3]
+            received = await frames(page, 2)
+            assert facts(received)[0] == VOTE
+            assert [frame.seq for frame in received if isinstance(frame, EventFrame)] == [2, 3]
             await page.send_message(encode(AskSnapshot()))
             (snapshot,) = await frames(page)
             assert isinstance(snapshot, Snapshot)
@@ -174,9 +174,9 @@ async def test_slow_page_is_notified_of_dropped_frames(tmp_path: Path) -> None:
             await frames(page)
             for _ in range(25):
                 scene.events.emit(VOTE)  # Nobody gets a turn to send meanwhile.
-            told = await frames(page, 11)
-            assert [frame.seq for frame in told if isinstance(frame, EventFrame)] == list(range(10))
-            assert told[-1] == Dropped(frames=15, total=15)
+            received = await frames(page, 11)
+            assert [frame.seq for frame in received if isinstance(frame, EventFrame)] == list(range(10))
+            assert received[-1] == Dropped(frames=15, total=15)
             scene.events.emit(VOTE)
             assert [frame.seq for frame in await frames(page) if isinstance(frame, EventFrame)] == [25]
         nursery.cancel_scope.cancel()

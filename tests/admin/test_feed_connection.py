@@ -31,8 +31,8 @@ async def test_client_list_includes_addresses_and_ephemerals(tmp_path, shared):
         await one.create("/one", ephemeral=True)
         for at in range(PATHS_MAX + 1):
             await other.create(f"/other-{at}", ephemeral=True)
-        told = list_clients(shared[-1], "127.0.0.1")
-        assert [(each.ephemerals, each.paths) for each in told.clients] == [(1, ["/one"]), (PATHS_MAX + 1, [])]
-        assert all(each.address.startswith("127.0.0.1:") for each in told.clients)
-        assert told.left_out == 0
+        listing = list_clients(shared[-1], "127.0.0.1")
+        assert [(each.ephemerals, each.paths) for each in listing.clients] == [(1, ["/one"]), (PATHS_MAX + 1, [])]
+        assert all(each.address.startswith("127.0.0.1:") for each in listing.clients)
+        assert listing.left_out == 0
         assert list_clients(shared[-1], "10.0.0.1") == Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)

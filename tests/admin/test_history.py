@@ -51,7 +51,9 @@ def lines(body: bytes) -> list[dict[str, Any]]:
     return [json.loads(line) for line in body.splitlines() if line]
 
 
-def told(ensemble: Administered, i: int, query: str, headers: dict[str, str] | None = None) -> list[dict[str, Any]]:
+def fetch_entries(
+    ensemble: Administered, i: int, query: str, headers: dict[str, str] | None = None
+) -> list[dict[str, Any]]:
     status, _, body = ensemble.ask(i, "GET", f"/commands/{query}", headers=headers)
     assert status == 200, body
     *found, rest = lines(body)
@@ -61,8 +63,8 @@ def told(ensemble: Administered, i: int, query: str, headers: dict[str, str] | N
 
 def test_every_peer_reports_all_changes(ensemble: Administered) -> None:
     for i in ensemble.ids:
-        wait_until("it has all", lambda i=i: len(told(ensemble, i, "history?path=/app")) == 2)
-        changes = told(ensemble, i, "history?path=/app")
+        wait_until("it has all", lambda i=i: len(fetch_entries(ensemble, i, "history?path=/app")) == 2)
+        changes = fetch_entries(ensemble, i, "history?path=/app")
         assert [(each["change"], each["diff"][1:]) for each in changes] == [
             ("changed", ["-blue", "+green"]),
             ("created", ["+blue"]),
@@ -70,7 +72,7 @@ def test_every_peer_reports_all_changes(ensemble: Administered) -> None:
 
 
 def test_history_includes_client_address_and_identity(ensemble: Administered) -> None:
-    (changed, _) = told(ensemble, 1, "history?path=/app", ROOT)
+    (changed, _) = fetch_entries(ensemble, 1, "history?path=/app", ROOT)
     assert changed["client"].startswith("127.0.0.1:")
     (who,) = changed["identities"]
     assert who == "digest:ann:x"
@@ -92,11 +94,11 @@ def test_password_hashes_require_past_and_current_admin_permission(ensemble, que
     client.stop()
     client.close()
     query = query.format(path).replace("0s", hex(stat.czxid))
-    oldest = told(ensemble, 1, query)[-1]
+    oldest = fetch_entries(ensemble, 1, query)[-1]
     visible = then == now == "ra"
     assert oldest["acl"][0] == (f"digest:{hashed}:rwcda" if visible else "digest:ann:x:rwcda")
     assert oldest.get("acl_masked", False) is not visible
-    assert told(ensemble, 1, query, ANN)[-1]["acl"][0] == f"digest:{hashed}:rwcda"
+    assert fetch_entries(ensemble, 1, query, ANN)[-1]["acl"][0] == f"digest:{hashed}:rwcda"
 
 
 def command(ensemble: Administered, *arguments: str) -> list[dict[str, Any]]:
@@ -172,20 +174,20 @@ def test_clients_command_has_same_access_rules_as_cons(tmp_path: Path) -> None:
 
 def test_history_is_filtered_by_past_and_current_acls(ensemble: Administered) -> None:
     query = "history?path=/app&below=1"
-    assert {each["path"] for each in told(ensemble, 1, query)} == {"/app", "/app/opened"}
-    opened = [each for each in told(ensemble, 1, query) if each["path"] == "/app/opened"]
+    assert {each["path"] for each in fetch_entries(ensemble, 1, query)} == {"/app", "/app/opened"}
+    opened = [each for each in fetch_entries(ensemble, 1, query) if each["path"] == "/app/opened"]
     assert [each["diff"][1:] for each in opened] == [["-hidden", "+seen"]]
     for may in (ROOT, ANN):
-        assert len(told(ensemble, 1, query, may)) == 9
+        assert len(fetch_entries(ensemble, 1, query, may)) == 9
     status, _, body = ensemble.ask(1, "GET", "/commands/history?path=/app/secret")
     assert (status, json.loads(body)["error"]) == (403, "not allowed to read /app/secret")
 
 
 def test_past_tree_is_filtered_by_acls(ensemble: Administered) -> None:
-    zxid = told(ensemble, 1, "history?path=/app/closed", ROOT)[-1]["zxid"]
+    zxid = fetch_entries(ensemble, 1, "history?path=/app/closed", ROOT)[-1]["zxid"]
     query = f"tree?path=/app&at={zxid}"
-    assert [each["path"] for each in told(ensemble, 1, query)] == ["/app", "/app/opened"]
-    found = told(ensemble, 1, query, ANN)
+    assert [each["path"] for each in fetch_entries(ensemble, 1, query)] == ["/app", "/app/opened"]
+    found = fetch_entries(ensemble, 1, query, ANN)
     assert {each["path"]: each["data"] for each in found} == {
         "/app": "green",
         "/app/closed": "was open",

@@ -50,9 +50,9 @@ async def test_certificate_expiry_is_exported(tmp_path):
     ca = Authority(tmp_path)
     tls = TlsSettings(key_file=str(ca.issue("server.pem")), trust_file=str(ca.file))
     async with server(tmp_path, tls=tls) as (_, ask):
-        told = (await ask("/metrics")).decode()
+        response = (await ask("/metrics")).decode()
     expires = own_certificate(tls).ends
-    assert f'trioquorum_certificate_expires_seconds{{shown_to="clients"}} {expires}\n' in told
+    assert f'trioquorum_certificate_expires_seconds{{shown_to="clients"}} {expires}\n' in response
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
@@ -109,10 +109,10 @@ TELEGRAF = re.compile(r"^zk_(\w+)\s+([\w\.\-]+)")
 
 async def test_zabbix_items_and_client_discovery_fields_exist(tmp_path):
     async with server(tmp_path) as (hosts, ask), connect_tcp(hosts):
-        told = json.loads(await ask("/commands/monitor"))
+        response = json.loads(await ask("/commands/monitor"))
         found = json.loads(await ask("/commands/connections"))
-    assert set(ZABBIX.split()) - set(told) == set()
-    assert re.match(r"^([0-9\.]+)", told["version"])
+    assert set(ZABBIX.split()) - set(response) == set()
+    assert re.match(r"^([0-9\.]+)", response["version"])
     clients = [it for kind in ("connections", "secure_connections") for it in found[kind] if "session_id" in it]
     assert [it["remote_socket_address"].split(":")[0] for it in clients] == ["127.0.0.1"]
     assert set(ZABBIX_CLIENTS.split()) <= set(clients[0])

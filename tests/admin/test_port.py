@@ -57,10 +57,10 @@ async def test_keep_alive_serves_multiple_requests(tmp_path: Path) -> None:
             while more := await stream.receive_some():
                 answer += more
         assert answer.count(b"HTTP/1.1 200 OK") == 3
-        told = msgspec.json.decode(answer.rpartition(b"\r\n\r\n")[2])
-        assert told["self"] == 1
-        assert told["controls"] is False
-        assert [peer["id"] for peer in told["peers"]] == [1, 2, 3]
+        response = msgspec.json.decode(answer.rpartition(b"\r\n\r\n")[2])
+        assert response["self"] == 1
+        assert response["controls"] is False
+        assert [peer["id"] for peer in response["peers"]] == [1, 2, 3]
         nursery.cancel_scope.cancel()
 
 
@@ -281,21 +281,25 @@ def test_metrics_use_prometheus_text_format() -> None:
 def test_per_peer_summaries_are_labelled() -> None:
     numbers = {"ack_latency": {peer: Summary(count=peer, sum=peer) for peer in (2, 3)}}
     lines = [line for line in prometheus(numbers).body.decode().splitlines() if not line.startswith("# HELP")]
-    told = [f'ack_latency_{part}{{key="{peer}"}} {peer}' for peer in (2, 3) for part in ("count", "sum")]
-    assert lines == ["# TYPE ack_latency summary", *told]
+    expected_lines = [f'ack_latency_{part}{{key="{peer}"}} {peer}' for peer in (2, 3) for part in ("count", "sum")]
+    assert lines == ["# TYPE ack_latency summary", *expected_lines]
     assert flatten(numbers)["cnt_3_ack_latency"] == 3
 
 
 def test_admin_settings_defaults_and_validation(tmp_path: Path) -> None:
     peer = config(tmp_path)
-    told = build_admin_settings(peer)
-    assert told is not None
-    assert (told.host, told.port, told.token) == ("127.0.0.1", 8081, "")
-    assert told.origins == {f"http://127.0.0.1:{port}" for port in (8081, 8082, 8083)}
+    admin_settings = build_admin_settings(peer)
+    assert admin_settings is not None
+    assert (admin_settings.host, admin_settings.port, admin_settings.token) == ("127.0.0.1", 8081, "")
+    assert admin_settings.origins == {f"http://127.0.0.1:{port}" for port in (8081, 8082, 8083)}
     assert build_admin_settings(standalone(tmp_path, STANDALONE_CLIENT)) is None
     other = build_admin_settings(peer, url="http://[::1]:9", token=TOKEN, origins=("http://x:80",))
     assert other == AdminSettings(
-        host="::1", port=9, token=TOKEN, origins=told.origins | {"http://x"}, hosts=frozenset({"127.0.0.1", "::1"})
+        host="::1",
+        port=9,
+        token=TOKEN,
+        origins=admin_settings.origins | {"http://x"},
+        hosts=frozenset({"127.0.0.1", "::1"}),
     )
     for page, origin in (
         ("https://zk.example.org/", "https://zk.example.org"),

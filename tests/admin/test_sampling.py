@@ -26,17 +26,17 @@ async def looked(tmp_path: Path, said: Answers, host: str = "127.0.0.1", *, own_
 
     With ``own_too``, the peer that serves the page is listed with the same client address.
     """
-    told = config(tmp_path)
+    peer_config = config(tmp_path)
     seen: list[Event] = []
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         await nursery.start(trio.serve_listeners, partial(answer, said), [listener])
         client = Address("tcp", host, listener.socket.getsockname()[1])
-        java = msgspec.structs.replace(told.peers[1], admin=None, client=client)
-        me = msgspec.structs.replace(told.peers[0], client=client) if own_too else told.peers[0]
-        told = msgspec.structs.replace(told, peers=(me, java, told.peers[2]))
+        java = msgspec.structs.replace(peer_config.peers[1], admin=None, client=client)
+        me = msgspec.structs.replace(peer_config.peers[0], client=client) if own_too else peer_config.peers[0]
+        peer_config = msgspec.structs.replace(peer_config, peers=(me, java, peer_config.peers[2]))
         hub = Hub(AdminLimits(), lambda: 0)
-        lookout = MemberProbe(hub, ObservedPeer(told, trio.current_time, lambda: 0), seen.append)
+        lookout = MemberProbe(hub, ObservedPeer(peer_config, trio.current_time, lambda: 0), seen.append)
         await lookout.probe()
         assert seen == []
         with hub.open_page():

@@ -49,14 +49,14 @@ class Started:
 
     def _read(self) -> tuple[str, str]:
         assert self._process.stdout is not None
-        told = ""
+        output = ""
         for line in self._process.stdout:
-            told += line
+            output += line
             if page := re.search(r"page +(http://\S+)", line):
-                hosts = re.search(r"connect to (\S+)", told)
+                hosts = re.search(r"connect to (\S+)", output)
                 assert hosts is not None
                 return hosts[1], page[1]
-        raise AssertionError(f"the ensemble did not start: {told}")
+        raise AssertionError(f"the ensemble did not start: {output}")
 
     def __enter__(self) -> Self:
         return self

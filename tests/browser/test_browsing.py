@@ -95,12 +95,12 @@ def test_unusual_names_fit_on_one_line(tree: Watched, name: str, seen: str) -> N
     expect(tree.page.locator(".znode h2")).to_have_text(f"/{seen}")
     expect(label).to_have_attribute("aria-current", re.compile(".*"))
     # One script finds and measures the row, because the tree replaces its rows whenever it is redrawn.
-    box, around = tree.page.evaluate(
+    box, container = tree.page.evaluate(
         "selectors => selectors.map(it => document.querySelector(it).getBoundingClientRect().toJSON())",
         [".znodes .label[aria-current]", ".znodes"],
     )
     assert box["height"] == 24
-    assert box["width"] <= around["width"]
+    assert box["width"] <= container["width"]
 
 
 def test_editor_supports_json_text_and_binary(tree: Watched, client: Any) -> None:

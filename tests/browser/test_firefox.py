@@ -26,8 +26,8 @@ async def test_election_and_write_in_firefox(tmp_path: Path, running: RunningEns
         old = await firefox.until(LEADER)
         await firefox.click(".hints li:nth-child(1) button")
         new = await firefox.until(f"{LEADER} !== '{old}' && {LEADER}")
-        told = "document.querySelector('.offer').textContent"
-        await firefox.until(f"{told}.includes('Peer {new} was elected')")
+        offer_text = "document.querySelector('.offer').textContent"
+        await firefox.until(f"{offer_text}.includes('Peer {new} was elected')")
         await firefox.click(".offer .see")
         await firefox.until("document.querySelector('#summary').textContent.includes('In the past')")
         await firefox.click(".offer .back")

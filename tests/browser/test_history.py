@@ -62,14 +62,14 @@ def served(role: str, place: str, leader: int) -> list[Event]:
     ]
 
 
-def simulated(path: Path, told: Sequence[tuple[float, int, Event]]) -> Path:
-    """Write a recording of three peers that serve after one second, followed by the events in ``told``."""
+def simulated(path: Path, timed_events: Sequence[tuple[float, int, Event]]) -> Path:
+    """Write a recording of three peers that serve after one second, followed by the events in ``timed_events``."""
     with path.open("wb") as file:
         recorder = Recorder(file, "a story", [member(peer) for peer in (1, 2, 3)])
         for peer in (1, 2, 3):
             for event in served(*(LEAD if peer == 1 else FOLLOW)):
                 recorder.add(1.0, peer, event)
-        for time_s, peer, event in told:
+        for time_s, peer, event in timed_events:
             recorder.add(time_s, peer, event)
     return path
 
@@ -146,14 +146,14 @@ def test_newly_opened_page_shows_past_faults(opened: Watched, running: RunningEn
 
 def test_simulation_recording_shows_crashes_and_partitions(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
-    told: list[tuple[float, int, Event]] = [
+    timed_events: list[tuple[float, int, Event]] = [
         (2.0, 0, FaultInjected(fault="partition", what="2 | 1 3")),
         (3.0, 0, FaultInjected(fault="partition", what="is over")),
         (4.0, 0, FaultInjected(fault="crash", what="peer 3")),
         (5.0, 3, PeerStarted(peer=3, last_zxid=0, accepted_epoch=1, current_epoch=1)),
         (6.0, 0, FaultInjected(fault="crash_all", what="every peer")),
     ]
-    page.set_input_files("#recording", simulated(tmp_path / "story.rec", told))
+    page.set_input_files("#recording", simulated(tmp_path / "story.rec", timed_events))
     opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is reachable")
     assert shown(opened) == ["unreachable"] * 3

@@ -143,7 +143,7 @@ def test_handover_is_the_newest_election(modules: Page) -> None:
 
 def test_replay_stretches_election_and_ignores_isolated_peer(modules: Page) -> None:
     """Peer 3 is partitioned, and keeps looking for a leader for another minute."""
-    told: list[tuple[int, int, dict[str, object]]] = [
+    timed_events: list[tuple[int, int, dict[str, object]]] = [
         (0, 1, {"event": "state_changed", "old": "following", "new": "looking", "reason": ""}),
         (2, 2, {"event": "state_changed", "old": "following", "new": "looking", "reason": ""}),
         (3, 1, {"event": "round_started", "round": 2, "leader": 1}),
@@ -151,9 +151,11 @@ def test_replay_stretches_election_and_ignores_isolated_peer(modules: Page) -> N
         (60000, 3, {"event": "vote_heard", "outcome": "counted", "sender": 3}),
     ]
     for at, peer in ((60, 2), (61, 1)):
-        told.append((at, peer, {"event": "elected", "leader": 2, "round": 2, "voters": [1, 2], "duration_ms": 60}))
-        told.append((at + 10, peer, {"event": "established", "role": "x", "leader": 2, "epoch": 2, "zxid": 0}))
-    found = run(modules, REPLAY, sorted(told, key=lambda it: it[0]))
+        timed_events.append(
+            (at, peer, {"event": "elected", "leader": 2, "round": 2, "voters": [1, 2], "duration_ms": 60})
+        )
+        timed_events.append((at + 10, peer, {"event": "established", "role": "x", "leader": 2, "epoch": 2, "zxid": 0}))
+    found = run(modules, REPLAY, sorted(timed_events, key=lambda it: it[0]))
     assert (found["from_ms"], found["to_ms"]) == (-30, 101)
     assert 7500 < (found["to_ms"] - found["from_ms"]) / found["speed"] < 8500
 
@@ -266,7 +268,7 @@ ERAS = """
 
 
 @pytest.mark.parametrize(
-    ("told", "eras"),
+    ("timed_events", "eras"),
     [
         pytest.param(
             [
@@ -299,8 +301,8 @@ ERAS = """
         ),
     ],
 )
-def test_leader_timeline(modules: Page, told: list[tuple[Any, ...]], eras: list[list[int]]) -> None:
-    assert run(modules, ERAS, told) == eras
+def test_leader_timeline(modules: Page, timed_events: list[tuple[Any, ...]], eras: list[list[int]]) -> None:
+    assert run(modules, ERAS, timed_events) == eras
 
 
 def test_https_page_uses_wss(modules: Page) -> None:

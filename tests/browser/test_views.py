@@ -94,7 +94,7 @@ def test_election_is_grouped_by_round(modules: Page) -> None:
 
 def test_repeated_notifications_collapse_until_vote_changes(modules: Page) -> None:
     old = hears(2, 2, outcome="ignored: older round")
-    told = at(
+    timed_events = at(
         (0, 1, looks()),
         (1, 1, begins(1)),
         (2, 1, old),
@@ -103,7 +103,7 @@ def test_repeated_notifications_collapse_until_vote_changes(modules: Page) -> No
         (5, 1, changes(2)),
         (6, 1, old),
     )
-    (election,) = in_the_page(modules, told)
+    (election,) = in_the_page(modules, timed_events)
     heard = [step["times"] for step in election["steps"] if "older round" in step["text"]]
     assert heard == [2, 1]
     assert election["rounds"][0]["ignored"] == [["older round", 3]]
@@ -122,8 +122,8 @@ def test_elections_are_separated_and_show_their_cause(modules: Page) -> None:
     ]
     again = [(ms + 500, peer, event) for ms, peer, event in leads]
     late = [(700 + 60, 3, StateChanged(old="starting", new="looking", reason="the peer starts"))]
-    told = at(*leads, (490, 3, PeerStopped(peer=3)), *again, *late)
-    first, second = in_the_page(modules, told)
+    timed_events = at(*leads, (490, 3, PeerStopped(peer=3)), *again, *late)
+    first, second = in_the_page(modules, timed_events)
     assert second["steps"][0]["text"] == "has stopped gracefully"
     assert second["began_ms"] == 500
     assert first["lives"] == []
@@ -134,14 +134,14 @@ def test_elections_are_separated_and_show_their_cause(modules: Page) -> None:
 
 def said(page: Page) -> set[str]:
     """Return the displayed election's steps, except those that the page observed itself."""
-    told: list[list[str]] = page.eval_on_selector_all(
+    rendered: list[list[str]] = page.eval_on_selector_all(
         '.step:not([data-event^="page_"])',
         """(all) => all.map((it) => {
             const words = [...it.childNodes].slice(2).filter((node) => !node.classList?.contains("dim"));
             return [it.querySelector(".who").textContent, words.map((node) => node.textContent).join("")];
         })""",
     )
-    return {f"{who}: {text.strip()}" for who, text in told}
+    return {f"{who}: {text.strip()}" for who, text in rendered}
 
 
 @pytest.mark.nightly
@@ -280,7 +280,7 @@ def test_event_log_filters(opened: Watched) -> None:
 
 def test_peer_supplied_text_is_escaped(opened: Watched) -> None:
     """Reasons come from other machines, so they are displayed as text and never parsed as HTML."""
-    told = opened.page.evaluate(
+    rendered = opened.page.evaluate(
         """async () => {
             const { told } = await import("/views/event_text.js");
             const { sentence } = await import("/model/words.js");
@@ -292,7 +292,7 @@ def test_peer_supplied_text_is_escaped(opened: Watched) -> None:
             return [place.textContent, titles, strange];
         }"""
     )
-    assert told == [
+    assert rendered == [
         "quorum link with peer 2 ended: <img src=x onerror=alert()> at tcp://10.0.0.1:2181, [::1]:28, zxid 0x300000011",
         [["span", "epoch 3, transaction 17"]],
         "constructor: text <b>",

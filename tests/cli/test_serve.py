@@ -318,11 +318,11 @@ def test_check_reports_peers_toml_settings(tmp_path: Path) -> None:
     file = tmp_path / "peers.toml"
     file.write_text(CHECKED_PEERS)
     file.chmod(0o600)
-    told = json.loads(check(file, "--json").stdout)
-    assert told["server"] == 1
+    report = json.loads(check(file, "--json").stdout)
+    assert report["server"] == 1
     starts = ("no client can connect: nothing names a client port", "tcp://h1:1 and tcp://h1:2 accept any connection")
-    assert [line.startswith(start) for line, start in zip(told["warnings"], starts, strict=True)] == [True, True]
-    settings = {row["name"]: (row["value"], row["source"]) for row in told["settings"]}
+    assert [line.startswith(start) for line, start in zip(report["warnings"], starts, strict=True)] == [True, True]
+    settings = {row["name"]: (row["value"], row["source"]) for row in report["settings"]}
     assert settings["tick_time_ms"] == ("500", f"{file}:3")
     assert settings["super_digest"] == ("(secret)", f"{file}:4")
     assert settings["limits.snap_count"] == ("7", f"{file}:7")
@@ -354,10 +354,10 @@ def test_check_redacts_passwords(tmp_path: Path) -> None:
     ]
     sasl = '[peer_sasl]\nuser = "one"\npassword = "hush"\nusers = { one = "hush" }'
     file.write_text("\n".join([CHECKED_PEERS, *tables, sasl, ""]))
-    told = check(file, "--all")
-    assert told.exit_code == 0, told.stderr
-    assert "peer_tls.trust_password" in told.stdout
-    assert "hush" not in told.stdout + told.stderr
+    report = check(file, "--all")
+    assert report.exit_code == 0, report.stderr
+    assert "peer_tls.trust_password" in report.stdout
+    assert "hush" not in report.stdout + report.stderr
 
 
 def test_check_exits_2_on_invalid_config(zoo_cfg: Path, tmp_path: Path) -> None:

@@ -140,9 +140,9 @@ PEERS = (1, 2, 3)
 class Live:
     """A running live simulation; ``page`` and ``hosts`` are the addresses that it printed."""
 
-    def __init__(self, process: trio.Process, told: str, log: Path) -> None:
+    def __init__(self, process: trio.Process, output: str, log: Path) -> None:
         self.process = process
-        hosts, page = re.search(r"connect to (\S+)", told), re.search(r"page +(http://\S+)", told)
+        hosts, page = re.search(r"connect to (\S+)", output), re.search(r"page +(http://\S+)", output)
         assert hosts is not None
         assert page is not None
         self.hosts, self.page = hosts[1], page[1]
@@ -163,15 +163,15 @@ async def live(tmp_path: Path, *words: str) -> AsyncIterator[Live]:
     command = [sys.executable, "-m", "trioquorum", "simulate", "--live", "--base-port", "0", *words]
     with log.open("wb") as err:
         process = await trio.lowlevel.open_process(command, stdout=subprocess.PIPE, stderr=err)
-    told = b""
+    output = b""
     assert process.stdout is not None
     try:
         with trio.fail_after(WITHIN_S):
-            while b"Ctrl-C" not in told:
+            while b"Ctrl-C" not in output:
                 piece = await process.stdout.receive_some()
                 assert piece, log.read_text()
-                told += piece
-        yield Live(process, told.decode(), log)
+                output += piece
+        yield Live(process, output.decode(), log)
     finally:
         process.kill()
         with trio.CancelScope(shield=True):
@@ -259,7 +259,7 @@ async def test_live_peer_restart_failure_keeps_others_running(tmp_path: Path) ->
         address = urlsplit(await admin_of(run.page, 3))
         taken = await trio.open_tcp_listeners(int(address.port or 0), host="127.0.0.1")
         await hand.order(Restart(peer=3))
-        await hand.until(lambda told: told.peers[2].code == 14)
+        await hand.until(lambda update: update.peers[2].code == 14)
         assert f"peer 3 ended with code 14: port {address.port} of 127.0.0.1 is already in use" in run.said()
         for listener in taken:
             await listener.aclose()

@@ -60,8 +60,8 @@ def test_create_list_and_delete_tree(ask):
         "/a/b",
         "/a/b/c",
     ]
-    told = ask("stat", "/a").stdout.splitlines()
-    assert [line.split()[0] for line in told] == ["created", "changed", "version", "data", "children"]
+    stat_lines = ask("stat", "/a").stdout.splitlines()
+    assert [line.split()[0] for line in stat_lines] == ["created", "changed", "version", "data", "children"]
     assert json.loads(ask("stat", "/a", "--json").stdout)["version"] == 0
     assert ask("delete", "/a").exit_code == 1
     assert ask("delete", "-r", "/a").exit_code == 0

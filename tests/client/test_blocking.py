@@ -96,17 +96,17 @@ def test_many_threads_share_one_session(client):
 
 
 def test_watcher_can_make_blocking_calls(client):
-    seen, told = [], threading.Event()
+    seen, notified = [], threading.Event()
 
     def watcher(event):
         seen.append((event.path, client.get(event.path)[0]))
-        told.set()
+        notified.set()
 
     client.create("/a", b"1")
     client.get("/a", watch=watcher)
     client.get("/a", watch=watcher)  # The same one is told once.
     client.set("/a", b"2")
-    assert told.wait(SOON_S)
+    assert notified.wait(SOON_S)
     client.sync()
     assert seen == [("/a", b"2")]
 

@@ -567,20 +567,22 @@ def test_partitioner_member_rejoins_after_session_expiry(zookeeper, client):
 
 
 def test_node_cache_tracks_data(zookeeper, client):
-    told = []
-    with NodeCache(client, "/node", on_change=lambda path, node: told.append(node and node.data)).kept() as copy:
+    notifications = []
+    with NodeCache(
+        client, "/node", on_change=lambda path, node: notifications.append(node and node.data)
+    ).kept() as copy:
         assert copy.get("/node") is None
         for data in (b"blah", b"again"):
             client.create("/node", data)
-            until(lambda data=data: told[-1:] == [data])
+            until(lambda data=data: notifications[-1:] == [data])
             client.delete("/node")
-            until(lambda: told[-1] is None)
+            until(lambda: notifications[-1] is None)
         zookeeper.expire(client.session)
         client.retry(client.create, "/node", b"fred")
-        until(lambda: told[-1] == b"fred")
+        until(lambda: notifications[-1] == b"fred")
     client.set("/node", b"later")
     client.sync()
-    assert told == [b"blah", None, b"again", None, b"fred"]
+    assert notifications == [b"blah", None, b"again", None, b"fred"]
 
 
 def test_children_cache_tracks_children(zookeeper, client):
@@ -615,16 +617,16 @@ def test_callable_objects_work_as_callbacks(client):
 
 
 def test_callback_exception_does_not_stop_cache(client, caplog):
-    told = []
+    notifications = []
 
     def fail(path, node):
-        told.append(path)
+        notifications.append(path)
         raise ZeroDivisionError
 
     with TreeCache(client, "/", on_change=fail).kept() as tree:
         client.create("/a")
         client.create("/b")
-        until(lambda: "/b" in told and tree.get("/b") is not None)
+        until(lambda: "/b" in notifications and tree.get("/b") is not None)
     assert "ZeroDivisionError" in caplog.text
 
 

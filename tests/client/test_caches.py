@@ -51,15 +51,18 @@ async def become_equal(client, tree, path="/t"):
 def test_tree_cache_converges_across_leader_crashes(seed):
     async def scene(ensemble, clients):
         until_s = trio.current_time() + 15
-        told = {}
+        reported = {}
         await clients[0].ensure("/t")
-        async with TreeCache(clients[0], "/t", on_change=told.__setitem__).kept() as tree, trio.open_nursery() as tasks:
+        async with (
+            TreeCache(clients[0], "/t", on_change=reported.__setitem__).kept() as tree,
+            trio.open_nursery() as tasks,
+        ):
             tasks.start_soon(scribble, clients[1], Random(seed), until_s)
             await inject_faults(ensemble, Random(seed), until_s)
             await trio.sleep(2)
             await become_equal(clients[2], tree)
             assert tree.fresh
-            assert {path: node for path, node in told.items() if node is not None} == tree.nodes
+            assert {path: node for path, node in reported.items() if node is not None} == tree.nodes
             for path, node in tree.nodes.items():
                 assert (await clients[2].get(path))[1] == node.stat
                 assert sorted(await clients[2].get_children(path)) == tree.children(path)

@@ -139,16 +139,16 @@ def test_watch_event_paths_are_relative_to_chroot(backend, place):
 
 def test_remove_data_and_child_watches(backend, place):
     async def scene(client: Client) -> None:
-        told = []
+        notifications = []
         await client.create("/a")
-        await client.get("/a", told.append)
-        await client.get_children("/a", told.append)
+        await client.get("/a", notifications.append)
+        await client.get_children("/a", notifications.append)
         await client.remove_watches("/a")
         await client.remove_watches("/a", children=True)
         await client.set("/a", b"")
         await client.create("/a/b")
         await client.get("/a")
-        assert told == []
+        assert notifications == []
 
     use(backend, place, scene)
 

@@ -167,17 +167,17 @@ def test_watch_fires_once_on_matching_event_type() -> None:
     list(core.feed(b"".join(reply_frame(xid) for xid in (1, 2, 3))))
     list(core.feed(reply_frame(4, err=Code.NONODE) + reply_frame(5, err=Code.NONODE)))
 
-    def told(kind: EventType, path: str) -> list[Any]:
+    def notify(kind: EventType, path: str) -> list[Any]:
         return list(core.feed(event_frame(kind, path, -1)))
 
     changed, child = EventType.NODE_DATA_CHANGED, EventType.NODE_CHILDREN_CHANGED
     created, deleted = EventType.NODE_CREATED, EventType.NODE_DELETED
-    assert told(child, "/d") == [fired(child, "/d", "child")]
-    assert told(child, "/d") == [fired(child, "/d")]
-    assert told(changed, "/d") == [fired(changed, "/d", "data", "exists")]
-    assert told(deleted, "/d") == [fired(deleted, "/d")]
-    assert told(created, "/new") == [fired(created, "/new", "creation")]
-    assert told(created, "/gone") == [fired(created, "/gone")]
+    assert notify(child, "/d") == [fired(child, "/d", "child")]
+    assert notify(child, "/d") == [fired(child, "/d")]
+    assert notify(changed, "/d") == [fired(changed, "/d", "data", "exists")]
+    assert notify(deleted, "/d") == [fired(deleted, "/d")]
+    assert notify(created, "/new") == [fired(created, "/new", "creation")]
+    assert notify(created, "/gone") == [fired(created, "/gone")]
 
 
 def test_delete_notifies_watcher_of_multiple_tables_once() -> None:
@@ -272,7 +272,7 @@ def test_persistent_watches_fire_repeatedly() -> None:
     submitted(core, lasting("/a", "p"), lasting("/", "r", recursive=True), read("/a", "once"))
     list(core.feed(b"".join(reply_frame(xid) for xid in (1, 2, 3))))
     changed, child = EventType.NODE_DATA_CHANGED, EventType.NODE_CHILDREN_CHANGED
-    for kind, path, told in (
+    for kind, path, notified in (
         (changed, "/a", ["once", "p", "r"]),
         (changed, "/a", ["p", "r"]),
         (child, "/a", ["p"]),
@@ -280,7 +280,7 @@ def test_persistent_watches_fire_repeatedly() -> None:
         (EventType.NODE_DELETED, "/a", ["p", "r"]),
         (changed, "/", ["r"]),
     ):
-        assert list(core.feed(event_frame(kind, path, -1))) == [fired(kind, path, *told)]
+        assert list(core.feed(event_frame(kind, path, -1))) == [fired(kind, path, *notified)]
 
 
 @pytest.mark.parametrize("waited_for", [True, False])
@@ -464,7 +464,7 @@ async def ask_multi(client: Client, recorded: Frame) -> Any:
     return await transaction.commit()
 
 
-def told(decoded: Frame) -> Any:
+def summarize(decoded: Frame) -> Any:
     """Return the result that the caller must get for a recorded reply, based on the recorder's own decoding."""
     if decoded["op"] == "multi":
         results = [result for result in decoded["results"] if not result["header"]["done"]]
@@ -516,7 +516,7 @@ def test_calls_match_recorded_traffic(name: str) -> None:
                     if answer["op"] == "notification":
                         expected.append((answer["WatcherEvent"]["type"], answer["WatcherEvent"]["path"]))
                     else:
-                        expected.append(told(answer))
+                        expected.append(summarize(answer))
                 try:
                     got = await ask(client, request, watch)
                     if isinstance(got, WhoAmIResponse):

@@ -264,12 +264,12 @@ def test_connection_failures_are_logged(run, zookeeper, caplog):
             await client.retry(client.sync)
 
     run(main)
-    told = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == "trioquorum.client"]
-    warned = [message for level, message in told if level == "WARNING"]
+    logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == "trioquorum.client"]
+    warned = [message for level, message in logged if level == "WARNING"]
     assert warned[0].startswith("lost the connection to 127.0.0.1")
     assert len([message for message in warned if "ConnectionRefusedError" in message]) == 1
     assert any("has expired: another one begins" in message for message in warned)
-    assert len([message for level, message in told if level == "INFO" and message.startswith("connected to")]) == 3
+    assert len([message for level, message in logged if level == "INFO" and message.startswith("connected to")]) == 3
 
 
 @pytest.mark.realtime

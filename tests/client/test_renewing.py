@@ -76,15 +76,15 @@ def test_calls_continue_in_new_session(play):
 
 def test_persistent_watches_are_restored_in_new_session(play):
     async def scene(client: Client, states, end) -> None:
-        told: list[WatchEvent] = []
+        notifications: list[WatchEvent] = []
         once: list[WatchEvent] = []
         await client.create("/app")
-        await client.add_watch("/app", told.append)
+        await client.add_watch("/app", notifications.append)
         await client.get("/app", once.append)
         await end()
         await client.set("/app", b"2")
         await client.sync()
-        assert told == [WatchEvent(None, "/app"), WatchEvent(EventType.NODE_DATA_CHANGED, "/app")]
+        assert notifications == [WatchEvent(None, "/app"), WatchEvent(EventType.NODE_DATA_CHANGED, "/app")]
         assert once == [WatchEvent(None, "/app")]
 
     play(scene)

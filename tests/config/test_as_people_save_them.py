@@ -135,8 +135,8 @@ def test_non_numeric_myid_is_rejected(load: Load, tmp_path: Path, text: str) -> 
 def test_whitelist_warns_about_unknown_words(load: Load, text: str, words: set[str], named: str | None) -> None:
     server, warnings = load(f"4lw.commands.whitelist={text}\n")
     assert server.four_letter_words == words
-    told = f"zoo.cfg:3: 4lw.commands.whitelist has {named}, which is not a four-letter word and allows nothing"
-    assert [line.partition("; write")[0] for line in warnings] == ([] if named is None else [told])
+    message = f"zoo.cfg:3: 4lw.commands.whitelist has {named}, which is not a four-letter word and allows nothing"
+    assert [line.partition("; write")[0] for line in warnings] == ([] if named is None else [message])
 
 
 # -- Values ------------------------------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ def test_config_types_are_importable_from_one_module(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "expected"),
     [
         ({}, []),
         ({"auth": AuthSettings(skip_acl=True)}, ["skip_acl (skipACL) is on"]),
@@ -67,10 +67,10 @@ def test_config_types_are_importable_from_one_module(tmp_path: Path) -> None:
         ({"limits": Limits(memory_bytes_max=1_500_000_000)}, []),
     ],
 )
-def test_ineffective_security_settings_warn(tmp_path: Path, changes: dict[str, object], told: list[str]) -> None:
+def test_ineffective_security_settings_warn(tmp_path: Path, changes: dict[str, object], expected: list[str]) -> None:
     found = list(config_warnings(written_config(tmp_path, **changes)))
-    assert len(found) == len(told)
-    assert all(line.startswith(start) for line, start in zip(found, told, strict=True))
+    assert len(found) == len(expected)
+    assert all(line.startswith(start) for line, start in zip(found, expected, strict=True))
 
 
 def test_peer_ignoring_standalone_data_dir_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,34 +78,34 @@ def test_peer_ignoring_standalone_data_dir_warns(tmp_path: Path, monkeypatch: py
     file = tmp_path / "peers.toml"
     file.write_text(THREE)
 
-    def told(data_dir: Path | None = None) -> list[str]:
+    def report_lines(data_dir: Path | None = None) -> list[str]:
         return [
             line
             for line in config_warnings(config.load_peers_toml(file, 1, data_dir))
             if "of a standalone server" in line
         ]
 
-    assert told() == []
+    assert report_lines() == []
     alone = standalone().data_dir
     (alone / "version-2").mkdir(parents=True)
-    assert f"one peer is started with --data-dir {alone}" in told()[0]
-    assert told(alone) == []
+    assert f"one peer is started with --data-dir {alone}" in report_lines()[0]
+    assert report_lines(alone) == []
     Path("trioquorum-data", "peer1", "version-2").mkdir(parents=True)
-    assert told() == []
+    assert report_lines() == []
 
 
 def test_ensemble_without_client_port_warns(tmp_path: Path) -> None:
     """Files for ZooKeeper 3.4 list the servers without client ports."""
     (tmp_path / "myid").write_text("1")
     lines = "".join(f"server.{n}=zoo{n}:2888:3888\n" for n in (1, 2, 3))
-    told = {}
+    reports = {}
     for more in ("", "clientPort=2181\n", "server.4=zoo4:2888:3888;2181\n"):
         (tmp_path / "zoo.cfg").write_text(f"dataDir={tmp_path}\ninitLimit=5\nsyncLimit=2\n{lines}{more}")
-        told[more] = [
+        reports[more] = [
             line for line in config_warnings(load_zoo_cfg(tmp_path / "zoo.cfg")[0]) if "no client can connect" in line
         ]
-    assert [len(found) for found in told.values()] == [1, 0, 0]
-    assert "add ;2181 to each server line, or clientPort=2181" in told[""][0]
+    assert [len(found) for found in reports.values()] == [1, 0, 0]
+    assert "add ;2181 to each server line, or clientPort=2181" in reports[""][0]
 
 
 def test_local_session_and_super_digest_settings_exist() -> None:
@@ -139,10 +139,10 @@ def test_world_readable_files_warn(tmp_path: Path) -> None:
 
 def test_world_readable_config_warns_only_with_sasl_passwords(tmp_path: Path) -> None:
     server = written_config(tmp_path, auth=AuthSettings(sasl_users={"ann": "a secret"}))
-    for text, told in (('[auth.sasl_users]\nann = "a secret"\n', 1), ("clientPort=2181\n", 0)):
+    for text, expected in (('[auth.sasl_users]\nann = "a secret"\n', 1), ("clientPort=2181\n", 0)):
         (tmp_path / "file").write_text(text)
         (tmp_path / "file").chmod(0o644)
-        assert len(list(config_warnings(server, tmp_path / "file"))) == told
+        assert len(list(config_warnings(server, tmp_path / "file"))) == expected
 
 
 def test_deleted_config_file_is_not_read_again(tmp_path: Path) -> None:
@@ -152,19 +152,19 @@ def test_deleted_config_file_is_not_read_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("host", "changes", "told"),
+    ("host", "changes", "expected"),
     [
         ("10.0.0.1", {}, True),
         ("127.0.0.1", {}, False),
         ("10.0.0.1", {"peer_sasl": PeerSaslSettings(users={"peer": "p"}, user="peer", password="p")}, False),
     ],
 )
-def test_unauthenticated_peer_ports_warn(tmp_path: Path, host: str, changes: dict[str, object], told: bool) -> None:
+def test_unauthenticated_peer_ports_warn(tmp_path: Path, host: str, changes: dict[str, object], expected: bool) -> None:
     peers = tuple(
         PeerSpec(id=i, quorum=Address("tcp", host, 2888 + i), election=Address("tcp", host, 3888 + i)) for i in (1, 2)
     )
     found = list(config_warnings(written_config(tmp_path, my_id=1, peers=peers, **changes)))
-    assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 accept") for line in found] == [True] * told
+    assert [line.startswith(f"tcp://{host}:2889 and tcp://{host}:3889 accept") for line in found] == [True] * expected
 
 
 @pytest.mark.parametrize(

@@ -207,9 +207,9 @@ def test_jaas_without_server_users_warns(zoo: Zoo, tmp_path: Path, lines: str, w
         (tmp_path / name).chmod(0o600)
     config, warnings = zoo(lines)
     assert config.auth == AuthSettings()
-    told = [line for line in warnings if "can log in" in line]
-    assert len(told) == bool(warning)
-    assert warning in "".join(told)
+    login_warnings = [line for line in warnings if "can log in" in line]
+    assert len(login_warnings) == bool(warning)
+    assert warning in "".join(login_warnings)
 
 
 # TLS

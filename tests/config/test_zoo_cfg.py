@@ -72,8 +72,8 @@ def load(tmp_path: Path) -> Loader:
         path = tmp_path / "zoo.cfg"
         path.write_text(text.replace("{data}", str(data)).replace("{dir}", str(tmp_path)))
         server, warnings = load_zoo_cfg(path)
-        told = (line for line in warnings if "counts here; ZooKeeper reads it from Java's command line" not in line)
-        return server, [line.removeprefix(f"{tmp_path}/") for line in told]
+        matching = (line for line in warnings if "counts here; ZooKeeper reads it from Java's command line" not in line)
+        return server, [line.removeprefix(f"{tmp_path}/") for line in matching]
 
     return write_and_load
 

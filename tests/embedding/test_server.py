@@ -55,10 +55,10 @@ def test_sync_and_async_server_use_same_data_dir(tmp_path: Path) -> None:
 
 
 def test_server_failure_is_reported_and_reraised_on_stop(tmp_path: Path) -> None:
-    told = threading.Event()
-    server = trioquorum.Server(tmp_path, ANYWHERE, ended=lambda _: told.set()).start()
+    notified = threading.Event()
+    server = trioquorum.Server(tmp_path, ANYWHERE, ended=lambda _: notified.set()).start()
     server._thread.call_soon(lambda: server._thread._nursery.start_soon(partial(_fail)))
-    assert told.wait(10)
+    assert notified.wait(10)
     with pytest.raises(RuntimeError, match="the reason"):
         server.stop()
     server.stop()

@@ -54,14 +54,16 @@ def dump(*arguments: object) -> list[dict[str, Any]]:
 
 
 def test_log_dump_includes_file_and_offset() -> None:
-    told = dump(LOST_LEADER)
-    assert [each["zxid"] for each in told] == sorted((each["zxid"] for each in told), key=lambda zxid: int(zxid, 16))
-    assert told[0]["file"] == "log.100000001"
-    assert told[0]["offset"] == 16
-    assert told[0]["type"] == "create_session"
-    for file in {each["file"] for each in told}:
+    entries = dump(LOST_LEADER)
+    assert [each["zxid"] for each in entries] == sorted(
+        (each["zxid"] for each in entries), key=lambda zxid: int(zxid, 16)
+    )
+    assert entries[0]["file"] == "log.100000001"
+    assert entries[0]["offset"] == 16
+    assert entries[0]["type"] == "create_session"
+    for file in {each["file"] for each in entries}:
         content = (LOST_LEADER / file).read_bytes()
-        for each in told:
+        for each in entries:
             if each["file"] == file:
                 zxid = content[each["offset"] + 12 + 12 : each["offset"] + 12 + 20]
                 assert int.from_bytes(zxid) == int(each["zxid"], 16)
@@ -144,17 +146,17 @@ def test_verify_accepts_torn_tail(image: str) -> None:
 def test_verify_detects_gap_between_logs(tmp_path: Path) -> None:
     folder = shutil.copytree(LOST_LEADER, tmp_path / "version-2")
     content = (folder / "log.100000001").read_bytes()
-    told = dump(folder / "log.100000001")
-    cut = told[len(told) // 2]["offset"]
+    entries = dump(folder / "log.100000001")
+    cut = entries[len(entries) // 2]["offset"]
     (folder / "log.100000001").write_bytes(content[:cut])
     for file in folder.glob("snapshot.*"):
         if file.name != "snapshot.0":
             file.unlink()
-    behind = told[len(told) // 2 + 1]
+    behind = entries[len(entries) // 2 + 1]
     (folder / f"log.{int(behind['zxid'], 16):x}").write_bytes(content[:16] + content[behind["offset"] :])
     code, out, _ = run("log", "verify", tmp_path)
     assert code == 10
-    assert f"{behind['zxid']} comes after {told[len(told) // 2 - 1]['zxid']}" in out
+    assert f"{behind['zxid']} comes after {entries[len(entries) // 2 - 1]['zxid']}" in out
 
 
 def test_truncate_backs_up_original_files(tmp_path: Path) -> None:
@@ -227,8 +229,8 @@ def test_snapshot_dump_matches_recorded_tree() -> None:
     recorded = json.loads(gzip.decompress((LOST_LEADER / "tree.json.gz").read_bytes()))
     code, out, err = run("snapshot", "dump", LOST_LEADER)
     assert (code, err) == (0, "")
-    told = [each for each in lines(out) if "path" in each]
-    assert {each["path"] for each in told} <= {node["path"] for node in _nodes(recorded)}
+    entries = [each for each in lines(out) if "path" in each]
+    assert {each["path"] for each in entries} <= {node["path"] for node in _nodes(recorded)}
 
 
 def _nodes(recorded: Any) -> list[dict[str, Any]]:
@@ -286,10 +288,10 @@ def test_snapshot_stats_match_dump() -> None:
     code, out, _ = run("snapshot", "stats", expand_paths([LOST_LEADER], SNAPSHOT)[-1], "--json")
     assert code == 0
     (stats,) = lines(out)
-    told = lines(run("snapshot", "dump", LOST_LEADER)[1])
-    assert stats["znodes"] == sum("path" in each for each in told)
-    assert stats["sessions"] == sum("timeout_ms" in each and "path" not in each for each in told)
-    assert stats["data_bytes"] == sum(each.get("data_bytes", 0) for each in told)
+    entries = lines(run("snapshot", "dump", LOST_LEADER)[1])
+    assert stats["znodes"] == sum("path" in each for each in entries)
+    assert stats["sessions"] == sum("timeout_ms" in each and "path" not in each for each in entries)
+    assert stats["data_bytes"] == sum(each.get("data_bytes", 0) for each in entries)
     assert sum(count for count, _ in stats["top"].values()) == stats["znodes"]
 
 

@@ -16,7 +16,7 @@ from trioquorum.past.replay import Change, Files, Replay, Subtree
 TOPS = ("/", "/a", "/b", "/a/b", "/c/c/c")
 
 
-def told(folder: Path, part: Subtree, first: int, last: int) -> list[Change]:
+def read_changes(folder: Path, part: Subtree, first: int, last: int) -> list[Change]:
     found: list[Change] = []
     replay = Replay(Files(folder), part, found.append)
 
@@ -42,7 +42,7 @@ def test_changes_match_consecutive_trees(seed: int, tmp_path: Path) -> None:
         first, last = sorted(life.rng.sample(range(1, len(zxids)), 2))
         top = life.rng.choice(TOPS)
         by_zxid: dict[int, dict[str, Change]] = {}
-        for change in told(tmp_path, Subtree(top), zxids[first], zxids[last]):
+        for change in read_changes(tmp_path, Subtree(top), zxids[first], zxids[last]):
             by_zxid.setdefault(change.zxid, {})[change.path] = change
         for old, new in zip(zxids[first - 1 : last], zxids[first : last + 1], strict=True):
             before, after = (shown(life.trees[zxid], top) for zxid in (old, new))
@@ -103,8 +103,8 @@ def test_history_of_zookeeper_data_dir() -> None:
 def test_range_by_zxid_or_time(arguments: tuple[str, ...], zxids: list[str]) -> None:
     code, out, _ = run("/p", "--data-dir", IMAGES / "ens-leader-loss-s3", "--json", *arguments)
     assert code == 0
-    told = [json.loads(line) for line in out.splitlines()]
-    assert [each["zxid"] for each in told if "path" in each] == zxids
+    entries = [json.loads(line) for line in out.splitlines()]
+    assert [each["zxid"] for each in entries if "path" in each] == zxids
 
 
 @pytest.mark.parametrize(

@@ -587,14 +587,14 @@ async def test_election_port_bind_timeout(timeout_s: int, bound: bool, autojump_
 
 @pytest.mark.realtime
 async def test_rejected_connection_emits_event() -> None:
-    tell, told = trio.open_memory_channel[Event](1)
+    tell, reports = trio.open_memory_channel[Event](1)
     peer, stranger = WebSocketTransport(token="ours"), WebSocketTransport(token="another")
     at = Address("ws", "127.0.0.1")
     listener = await listen(Transports(ws=peer), at, 1024, Events(tell.send_nowait), kind="quorum", timeout_s=1.0)
     with pytest.raises(CallRefused):
         await stranger.connect(listener.address, frame_bytes_max=1024)
     with trio.fail_after(5):
-        refused = await told.receive()
+        refused = await reports.receive()
     assert isinstance(refused, LinkRefused)
     assert refused.kind == "quorum"
     assert "invalid or missing token" in refused.reason
@@ -683,8 +683,8 @@ async def test_duplicate_server_id_is_reported(autojump_clock: MockClock) -> Non
             real.send(1, VOTE)
             second.send(1, VOTE)
             await trio.sleep(2)
-    told = net.seen(1, IdClaimedTwice)
-    assert told == [IdClaimedTwice(peer=2, addresses=("memory://p2", "memory://p9"))]
+    reports = net.seen(1, IdClaimedTwice)
+    assert reports == [IdClaimedTwice(peer=2, addresses=("memory://p2", "memory://p9"))]
 
 
 async def test_rejected_unlisted_peer_reports_denial(autojump_clock: MockClock) -> None:

@@ -81,8 +81,8 @@ async def test_every_peer_emits_committed_for_reconfig(autojump_clock: MockClock
         async with operator(ensemble, leader) as client:
             _, stat = await client.reconfig([server_line(5, "observer")])
             await trio.sleep(1.0)
-            told = [it.peer for it in ensemble.trace if it.event == Committed(zxid=stat.mzxid)]
-    assert sorted(told) == [1, 2, 3, 4]
+            reporters = [it.peer for it in ensemble.trace if it.event == Committed(zxid=stat.mzxid)]
+    assert sorted(reporters) == [1, 2, 3, 4]
 
 
 @pytest.mark.slow
@@ -99,8 +99,8 @@ async def test_reconfig_commit_event_waits_for_sliced_apply(autojump_clock: Mock
             await ensemble.wait_until(lambda: events_of(ensemble, Proposed)[-1].event.last_zxid > made.czxid)
             _, stat = await client.reconfig([server_line(5, "observer")])
             await trio.sleep(1.0)
-            told = [it.peer for it in ensemble.trace if it.event == Committed(zxid=stat.mzxid)]
-    assert sorted(told) == [1, 2, 3, 4]
+            reporters = [it.peer for it in ensemble.trace if it.event == Committed(zxid=stat.mzxid)]
+    assert sorted(reporters) == [1, 2, 3, 4]
 
 
 async def test_learner_flushes_reconfig_reply_immediately(

@@ -590,11 +590,11 @@ class Case:
     def __init__(self, ensemble: MemoryEnsemble, faults: dict[int, DiskFaults]) -> None:
         self.ensemble = ensemble
         self.faults = faults
-        self.told: list[tuple[float, int, Event]] = []
-        ensemble.subscribe(lambda peer, event: self.told.append((trio.current_time(), peer, event)))
+        self.timed_events: list[tuple[float, int, Event]] = []
+        ensemble.subscribe(lambda peer, event: self.timed_events.append((trio.current_time(), peer, event)))
 
     def of(self, kind: type[Event], peer: int) -> list[tuple[float, Event]]:
-        return [(at, event) for at, sid, event in self.told if sid == peer and isinstance(event, kind)]
+        return [(at, event) for at, sid, event in self.timed_events if sid == peer and isinstance(event, kind)]
 
     def leadership(self, peer: int) -> Leadership:
         return self.ensemble.peers[peer].leadership

@@ -225,7 +225,7 @@ def config_of(folder: Path, *names: str, everywhere: bool = False) -> ServerConf
 
 
 @pytest.mark.parametrize(
-    ("hosts", "everywhere", "told"),
+    ("hosts", "everywhere", "reported"),
     [
         ({"zk1": "127.0.1.1", "zk2": "10.0.0.2"}, False, True),
         ({"zk1": "127.0.1.1", "zk3": "10.0.0.3"}, False, True),  # the name of another one cannot be looked up
@@ -236,10 +236,10 @@ def config_of(folder: Path, *names: str, everywhere: bool = False) -> ServerConf
     ],
 )
 async def test_own_name_resolving_to_loopback_warns(
-    hosts: dict[str, str], everywhere: bool, told: bool, tmp_path: Path
+    hosts: dict[str, str], everywhere: bool, reported: bool, tmp_path: Path
 ) -> None:
     Hosts(**hosts)
     seen: list[object] = []
     await warn_if_loopback(config_of(tmp_path, "zk1", "zk2", "zk3", everywhere=everywhere), Events(seen.append))
-    assert [type(event) for event in seen] == [OwnNameIsLoopback] * told
-    assert not told or seen[0].address == "127.0.1.1"  # type: ignore[attr-defined]
+    assert [type(event) for event in seen] == [OwnNameIsLoopback] * reported
+    assert not reported or seen[0].address == "127.0.1.1"  # type: ignore[attr-defined]

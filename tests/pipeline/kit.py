@@ -42,8 +42,8 @@ class GatedDisk(MemoryDisk):
 
 async def start_leader(ensemble: MemoryEnsemble, leads: Callable[[LeaderService], object]) -> None:
     """Start peer 1 as the leader, and append its service to ``leads``."""
-    ensemble.peers[1].serve = lambda config, events, around: serve(
-        config, events, msgspec.structs.replace(around, on_service=leads)
+    ensemble.peers[1].serve = lambda config, events, env: serve(
+        config, events, msgspec.structs.replace(env, on_service=leads)
     )
     await ensemble.start(1)
     await ensemble.wait_serving()

@@ -38,9 +38,9 @@ async def lines_of(*, audited: bool) -> list[str]:
     """Return the audit log of one client's whole session, with the session id and the server's user masked."""
     seen: list[Event] = []
     disk = MemoryDisk()
-    around = Surroundings(transports=Transports(), disks=(disk, disk), rng=Random(0))
+    env = Surroundings(transports=Transports(), disks=(disk, disk), rng=Random(0))
     async with trio.open_nursery() as nursery:
-        addresses = await nursery.start(serve, config(audited=audited), Events(seen.append), around)
+        addresses = await nursery.start(serve, config(audited=audited), Events(seen.append), env)
         server = Server([addresses[0].port], seen)
         client = await server.client()
         no_flags = OPEN_ACL + bytes(4)

@@ -68,10 +68,10 @@ def test_retained_commits_are_complete_or_unavailable(limit: int, sizes: list[in
     retained.begin(0)
     for zxid, size in enumerate(sizes, 1):
         retained.add(QuorumPacket(PacketType.INFORM, zxid, bytes(size)))
-    told = retained.start_forwarding(seen)
-    if told is not None:
-        assert [packet.zxid for packet in told] == list(range(seen + 1, len(sizes) + 1))
-        assert sum(len(packet.data or b"") for packet in told) <= limit
+    forwarded = retained.start_forwarding(seen)
+    if forwarded is not None:
+        assert [packet.zxid for packet in forwarded] == list(range(seen + 1, len(sizes) + 1))
+        assert sum(len(packet.data or b"") for packet in forwarded) <= limit
     else:
         assert sum(sizes[seen:]) > 0.8 * limit or sum(sizes) > 0.8 * limit
 

@@ -23,9 +23,9 @@ def test_server_notifies_systemd_of_readiness_and_status(tmp_path):
         words = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path), "--port", "0"]
         with subprocess.Popen(words, env=os.environ | {"NOTIFY_SOCKET": address}) as server:
             try:
-                while b"EXTEND_TIMEOUT_USEC" in (told := manager.recv(1000)):
+                while b"EXTEND_TIMEOUT_USEC" in (message := manager.recv(1000)):
                     continue
-                assert told == b"READY=1\nSTATUS=starting"
+                assert message == b"READY=1\nSTATUS=starting"
                 assert manager.recv(1000) == b"STATUS=standalone, epoch 0"
             finally:
                 server.send_signal(signal.SIGTERM)
@@ -38,7 +38,7 @@ async def test_startup_timeout_is_extended_only_on_progress(tmp_path, autojump_c
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as listener:
         listener.bind(str(tmp_path / "notify"))
 
-        def told():
+        def read_messages():
             try:
                 return [listener.recv(1000)]
             except BlockingIOError:
@@ -50,9 +50,9 @@ async def test_startup_timeout_is_extended_only_on_progress(tmp_path, autojump_c
             nursery.start_soon(manager.extend_startup_timeout)
             for expected in ([more], [more], [more], [], [more]):
                 await trio.sleep(2.5 if trio.current_time() < 1 else readiness.EXTEND_INTERVAL_S)
-                assert told() == expected
+                assert read_messages() == expected
             manager.read(PeerStarted(peer=1, last_zxid=0, accepted_epoch=0, current_epoch=0))
-        assert told() == [b"READY=1\nSTATUS=starting"]
+        assert read_messages() == [b"READY=1\nSTATUS=starting"]
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ def multi_read(xid: int, path: str, count: int) -> bytes:
     )
 
 
-def told(server: Server) -> list[tuple[str, int]]:
+def exceeded_limits(server: Server) -> list[tuple[str, int]]:
     return [(event.what, event.limit_bytes) for event in server.seen if isinstance(event, RequestTooLarge)]
 
 
@@ -51,7 +51,7 @@ async def test_multi_and_multi_read_limits_scale_with_frame_limit() -> None:
         assert size > 11 * MIB
         await client.send(multi_read(3, "/n0", 20))
         assert (await answer(client))[0] == -5
-        assert told(server) == [("the answer to a multiRead", 15 * MIB)]
+        assert exceeded_limits(server) == [("the answer to a multiRead", 15 * MIB)]
         await client.send(get_data(4, "/n8"))
         assert (await answer(client))[0] == 0
 

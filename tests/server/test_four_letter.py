@@ -67,9 +67,9 @@ async def answers(role: str) -> list[str]:
     if role == "standalone":
         async with running() as server:
             return await play(connector(server))
-    async with quorum() as around:
-        sid = around.leader if role == "leader" else around.followers[0]
-        return await play(connector(around.peers[sid]))
+    async with quorum() as ensemble:
+        sid = ensemble.leader if role == "leader" else ensemble.followers[0]
+        return await play(connector(ensemble.peers[sid]))
 
 
 @pytest.mark.parametrize("role", ["standalone", "leader", "follower"])
@@ -105,33 +105,40 @@ async def test_counters_reflect_traffic_and_reset() -> None:
         assert [await client.reply() for _ in range(3)] == [(1, 0), (2, 0), (3, 0)]
         await client.send(get_data(4, "/a"))
         assert await client.reply() == (4, 0)
-        told = numbers(await server.word("mntr"))
-        assert (told["packets_received"], told["packets_sent"]) == ("6", "5")
-        assert (told["cnt_updatelatency"], told["cnt_readlatency"]) == ("1", "3")
-        assert (told["proposal_count"], told["commit_count"], told["cnt_fsynctime"]) == ("2", "2", "2")
-        assert (told["request_commit_queued"], told["sync_processor_request_queued"]) == ("2", "2")
-        assert (told["cnt_write_commitproc_time_ms"], told["cnt_sync_processor_queue_flush_time_ms"]) == ("1", "2")
-        assert told["approximate_data_size"] == str(44 + len("/a") + 5)
-        assert (told["connection_request_count"], told["connection_revalidate_count"]) == ("1", "0")
-        assert told["server_state"] == "standalone"
-        assert "peer_state" not in told
+        response = numbers(await server.word("mntr"))
+        assert (response["packets_received"], response["packets_sent"]) == ("6", "5")
+        assert (response["cnt_updatelatency"], response["cnt_readlatency"]) == ("1", "3")
+        assert (response["proposal_count"], response["commit_count"], response["cnt_fsynctime"]) == ("2", "2", "2")
+        assert (response["request_commit_queued"], response["sync_processor_request_queued"]) == ("2", "2")
+        assert (response["cnt_write_commitproc_time_ms"], response["cnt_sync_processor_queue_flush_time_ms"]) == (
+            "1",
+            "2",
+        )
+        assert response["approximate_data_size"] == str(44 + len("/a") + 5)
+        assert (response["connection_request_count"], response["connection_revalidate_count"]) == ("1", "0")
+        assert response["server_state"] == "standalone"
+        assert "peer_state" not in response
         await client.send(request(5, 2, b"\0\0\0\2/a\xff\xff\xff\xff"))
         assert await client.reply() == (5, 0)
         assert await server.figure("approximate_data_size") == 44
         await server.word("srst")
-        told = numbers(await server.word("mntr"))
-        assert (told["packets_received"], told["cnt_updatelatency"], told["commit_count"]) == ("1", "0", "0")
+        response = numbers(await server.word("mntr"))
+        assert (response["packets_received"], response["cnt_updatelatency"], response["commit_count"]) == (
+            "1",
+            "0",
+            "0",
+        )
         assert "recved=6,sent=6" in await server.word("cons")
         await server.word("crst")
         assert "recved=0,sent=0,sid=" in await server.word("cons")
 
 
 async def test_mntr_reports_role_specific_metrics() -> None:
-    async with quorum() as around:
-        leader = numbers(await around.peers[around.leader].word("mntr"))
-        follower = numbers(await around.peers[around.followers[0]].word("mntr"))
-    told = ("learners", "synced_followers", "synced_non_voting_followers", "synced_observers", "pending_syncs")
-    assert [leader[name] for name in told] == ["2", "2", "0", "0", "0"]
+    async with quorum() as ensemble:
+        leader = numbers(await ensemble.peers[ensemble.leader].word("mntr"))
+        follower = numbers(await ensemble.peers[ensemble.followers[0]].word("mntr"))
+    leader_keys = ("learners", "synced_followers", "synced_non_voting_followers", "synced_observers", "pending_syncs")
+    assert [leader[name] for name in leader_keys] == ["2", "2", "0", "0", "0"]
     assert (leader["quorum_size"], follower["quorum_size"]) == ("3", "3")
     assert (leader["looking_count"], leader["cnt_election_time"], leader["cnt_leader_unavailable_time"]) == ("1",) * 3
     assert (follower["cnt_follower_sync_time"], follower["cnt_leader_unavailable_time"]) == ("1", "0")
@@ -257,10 +264,10 @@ async def test_unavailable_environment_values_are_omitted(tmp_path: Path, monkey
         monkeypatch.chdir(gone)
         gone.rmdir()
         monkeypatch.setattr(words, "process_user", _nobody)
-        told = await server.word("envi")
-        assert "zookeeper.version=" in told
-        assert "user.dir=" not in told
-        assert "user.name=" not in told
+        response = await server.word("envi")
+        assert "zookeeper.version=" in response
+        assert "user.dir=" not in response
+        assert "user.name=" not in response
         assert "tickTime=" in await server.word("conf")
         assert (await server.word("dirs")).startswith("datadir_size: ")
 

@@ -187,16 +187,16 @@ async def test_killed_worker_closes_backpressured_connection() -> None:
 
 @pytest.mark.slow
 async def test_workers_survive_role_change() -> None:
-    async with quorum(client_processes=1) as around:
-        leader, home = around.leader, around.peers[around.followers[0]]
+    async with quorum(client_processes=1) as ensemble:
+        leader, home = ensemble.leader, ensemble.peers[ensemble.followers[0]]
         client = await home.client()
         await client.send(create(1, "/a"))
         assert await client.reply() == (1, 0)
         before = set(io_workers(os.getpid()))
-        await around.end(leader)
+        await ensemble.end(leader)
         assert await client.rest() == b""
         with trio.fail_after(20):
-            while not around.all_serve():
+            while not ensemble.all_serve():
                 await trio.sleep(0.01)
         again = await home.stranger()
         await again.handshake(connect_frame(session=client.session, password=client.password))

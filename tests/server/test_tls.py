@@ -80,8 +80,8 @@ async def test_failed_handshake_increments_auth_failed_count(ca: Authority) -> N
         await server.is_refused(ca.client())
         words = await server.silent("tcp")
         await words.send_all(b"mntr")
-        told = b"".join([data async for data in words])
-        assert b"zk_auth_failed_count\t1\n" in told
+        response = b"".join([data async for data in words])
+        assert b"zk_auth_failed_count\t1\n" in response
 
 
 async def test_client_auth_want_accepts_missing_but_not_untrusted_certificate(ca: Authority, tmp_path: Path) -> None:

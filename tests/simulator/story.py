@@ -95,7 +95,7 @@ class Story:
         zxid = self.txn(session, call.xid, Op.SET_DATA, SetDataTxn(path, data, version))
         return self.ends(call, zxid, StatResponse(self.stat(path)))
 
-    def told(self, session: int, kind: EventType, path: str, zxid: int) -> None:
+    def notify(self, session: int, kind: EventType, path: str, zxid: int) -> None:
         position, now = self.history.step()
         self.records[session].seen.append(EventReceived(kind, path, zxid, position, now))
 

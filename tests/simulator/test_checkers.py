@@ -363,11 +363,11 @@ def watched(*, then: int = 1) -> Story:
 
 def test_accepts_timely_watch_events() -> None:
     story = watched()
-    story.told(B, CHANGED, "/a", 4)
+    story.notify(B, CHANGED, "/a", 4)
     story.gets(B, "/a", 4, b"1", story.stat("/a"), watched=True)
     reconnects(story)
     story.sets(A, "/a", b"2", 2)
-    story.told(B, CHANGED, "/a", -1)
+    story.notify(B, CHANGED, "/a", -1)
     story.gets(B, "/a", 5, b"2", story.stat("/a"))
     story.check()
 
@@ -375,7 +375,7 @@ def test_accepts_timely_watch_events() -> None:
 def test_detects_reply_before_watch_event() -> None:
     story = watched()
     story.gets(B, "/a", 4, b"1", story.stat("/a"))
-    story.told(B, CHANGED, "/a", 4)
+    story.notify(B, CHANGED, "/a", 4)
     refused(
         story,
         "a watch event precedes the reply that shows the change",
@@ -392,20 +392,20 @@ def test_detects_event_missed_across_reconnect() -> None:
 
 def test_detects_duplicate_watch_event() -> None:
     story = watched()
-    story.told(B, CHANGED, "/a", 4)
-    story.told(B, CHANGED, "/a", 4)
+    story.notify(B, CHANGED, "/a", 4)
+    story.notify(B, CHANGED, "/a", 4)
     refused(story, "only requested events are delivered, and only once", "'NODE_DATA_CHANGED', zxid=4")
 
 
 def test_detects_unrequested_watch_event() -> None:
     story = watched()
-    story.told(B, CHILDREN, "/", 3)
+    story.notify(B, CHILDREN, "/", 3)
     refused(story, "only requested events are delivered, and only once", "path='/', event='NODE_CHILDREN_CHANGED'")
 
 
 def test_detects_watch_skipping_first_change() -> None:
     story = watched(then=2)
-    story.told(B, CHANGED, "/a", 5)
+    story.notify(B, CHANGED, "/a", 5)
     refused(
         story, "a one-shot watch reports the first change after it was set", "zxid=5", "first=(4, 'NODE_DATA_CHANGED')"
     )
@@ -413,26 +413,26 @@ def test_detects_watch_skipping_first_change() -> None:
 
 def test_detects_wrong_watch_event_type() -> None:
     story = watched()
-    story.told(B, DELETED, "/a", 4)
+    story.notify(B, DELETED, "/a", 4)
     refused(story, "a one-shot watch reports the first change after it was set", "event='NODE_DELETED'")
 
 
 def test_detects_event_for_change_before_watch() -> None:
     story = watched(then=0)
-    story.told(B, CREATED, "/a", 3)
+    story.notify(B, CREATED, "/a", 3)
     refused(story, "a one-shot watch reports the first change after it was set", "zxid=3", "first=None")
 
 
 def test_detects_catch_up_event_without_reconnect() -> None:
     story = watched()
-    story.told(B, CHANGED, "/a", -1)
+    story.notify(B, CHANGED, "/a", -1)
     refused(story, "catch-up events follow only a reconnect", "watched_since=3")
 
 
 def test_detects_catch_up_event_without_change() -> None:
     story = watched(then=0)
     reconnects(story)
-    story.told(B, CHANGED, "/a", -1)
+    story.notify(B, CHANGED, "/a", -1)
     refused(story, "a catch-up event reports a real change", "watched_since=3")
 
 
@@ -443,10 +443,10 @@ def test_accepts_one_catch_up_delete_event_per_watch() -> None:
     reconnects(story)
     gone = story.begins(A, Op.DELETE, PathVersionRequest("/a", -1))
     story.ends(gone, story.txn(A, gone.xid, Op.DELETE, DeleteTxn("/a")))
-    story.told(B, DELETED, "/a", -1)
-    story.told(B, DELETED, "/a", -1)
+    story.notify(B, DELETED, "/a", -1)
+    story.notify(B, DELETED, "/a", -1)
     story.check()
-    story.told(B, DELETED, "/a", -1)
+    story.notify(B, DELETED, "/a", -1)
     refused(story, "only requested events are delivered, and only once", "'NODE_DELETED', zxid=-1")
 
 
@@ -462,7 +462,7 @@ def test_exists_watch_survives_create_and_delete_while_disconnected() -> None:
     story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 4)
     story.check()
     story.creates(A, "/a", count=2)
-    story.told(B, CREATED, "/a", 5)
+    story.notify(B, CREATED, "/a", 5)
     story.check()
     story.records[B].seen.pop()
     story.ends(story.begins(B, Op.SYNC, PathRequest("/")), 5)

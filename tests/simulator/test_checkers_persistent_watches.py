@@ -38,14 +38,14 @@ def shows(story: Story, zxid: int) -> None:
 
 def test_accepts_complete_persistent_watch_events() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     story.sets(A, "/a", b"1", 1)
-    story.told(B, CHANGED, "/a", 6)
+    story.notify(B, CHANGED, "/a", 6)
     shows(story, 6)
     story.check()
     story = lasting(recursive=True)
-    story.told(B, CREATED, "/a/b", 4)
-    story.told(B, CHANGED, "/a/b", 5)
+    story.notify(B, CREATED, "/a/b", 4)
+    story.notify(B, CHANGED, "/a/b", 5)
     shows(story, 5)
     story.check()
 
@@ -59,67 +59,67 @@ def test_detects_missed_event(recursive: bool) -> None:
 
 def test_detects_gap_in_events() -> None:
     story = lasting(recursive=True)
-    story.told(B, CHANGED, "/a/b", 5)
+    story.notify(B, CHANGED, "/a/b", 5)
     refused(story, LASTS, "zxid=4, due=", "told=[], seen_by='NODE_DATA_CHANGED'")
 
 
 def test_detects_duplicate_event() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     shows(story, 4)
     refused(story, LASTS, "zxid=4, due=")
 
 
 def test_detects_event_for_already_seen_change() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     shows(story, 5)
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     refused(story, "only requested events are delivered, and only once", "zxid=4")
 
 
 def test_detects_children_event_from_recursive_watch() -> None:
     story = lasting(recursive=True)
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     refused(story, "only requested events are delivered, and only once", "event='NODE_CHILDREN_CHANGED'")
 
 
 def test_detects_reordered_events_within_transaction() -> None:
     def multi() -> Story:
         story = lasting()
-        story.told(B, CHILDREN, "/a", 4)
+        story.notify(B, CHILDREN, "/a", 4)
         first, second = SetDataTxn("/a", b"1", 1), DeleteTxn("/a/b")
         parts = [SubTxn(Op.SET_DATA, first.encode()), SubTxn(Op.DELETE, second.encode())]
         story.txn(A, 9, Op.MULTI, MultiTxn(parts))
         return story
 
     story = multi()
-    story.told(B, CHANGED, "/a", 6)
-    story.told(B, CHILDREN, "/a", 6)
+    story.notify(B, CHANGED, "/a", 6)
+    story.notify(B, CHILDREN, "/a", 6)
     shows(story, 6)
     story.check()
     story = multi()
-    story.told(B, CHILDREN, "/a", 6)
-    story.told(B, CHANGED, "/a", 6)
+    story.notify(B, CHILDREN, "/a", 6)
+    story.notify(B, CHANGED, "/a", 6)
     shows(story, 6)
     refused(story, LASTS, "zxid=6")
 
 
 def test_detects_event_after_watch_removal() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     story.ends(story.begins(B, Op.REMOVE_WATCHES, PathTypeRequest("/a", 4), watched=True), 5)
     story.sets(A, "/a", b"1", 1)
     shows(story, 6)
     story.check()
-    story.told(B, CHANGED, "/a", 6)
+    story.notify(B, CHANGED, "/a", 6)
     refused(story, "only requested events are delivered, and only once", "zxid=6")
 
 
 def test_detects_watch_lost_by_server() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     removing = story.begins(B, Op.REMOVE_WATCHES, PathTypeRequest("/a", 4), watched=True)
     story.ends(removing, 5, error=Code.NOWATCHER)
     refused(story, "a server holds the registered watches", "watch=('/a', False)")
@@ -129,7 +129,7 @@ def test_accepts_events_missed_while_disconnected() -> None:
     story = lasting(recursive=True)
     reconnects(story)
     shows(story, 4)
-    story.told(B, CHANGED, "/a/b", 5)
+    story.notify(B, CHANGED, "/a/b", 5)
     shows(story, 5)
     story.check()
     story.sets(A, "/a/b", b"2", 2)
@@ -140,21 +140,21 @@ def test_accepts_events_missed_while_disconnected() -> None:
 def test_detects_event_missed_after_reconnect() -> None:
     story = lasting(recursive=True)
     reconnects(story)
-    story.told(B, CREATED, "/a/b", 4)
+    story.notify(B, CREATED, "/a/b", 4)
     shows(story, 5)
     refused(story, LASTS, "zxid=5")
 
 
 def test_accepts_redelivery_of_unconfirmed_event_after_reconnect() -> None:
     story = lasting(recursive=True)
-    story.told(B, CREATED, "/a/b", 4)
+    story.notify(B, CREATED, "/a/b", 4)
     reconnects(story)
-    story.told(B, CREATED, "/a/b", 4)
-    story.told(B, CHANGED, "/a/b", 5)
+    story.notify(B, CREATED, "/a/b", 4)
+    story.notify(B, CHANGED, "/a/b", 5)
     shows(story, 5)
     story.check()
     reconnects(story)
-    story.told(B, CHANGED, "/a/b", 5)
+    story.notify(B, CHANGED, "/a/b", 5)
     refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
@@ -164,18 +164,18 @@ def test_abandoned_watch_ends_with_connection() -> None:
     story.creates(A, "/a")
     adds(story, "/a", 3).given_up = True
     story.sets(A, "/a", b"1", 1)
-    story.told(B, CHANGED, "/a", 4)
+    story.notify(B, CHANGED, "/a", 4)
     reconnects(story)
     story.sets(A, "/a", b"2", 2)
     shows(story, 5)
     story.check()
-    story.told(B, CHANGED, "/a", 5)
+    story.notify(B, CHANGED, "/a", 5)
     refused(story, "only requested events are delivered, and only once", "zxid=5")
 
 
 def test_throttled_check_watches_is_ignored() -> None:
     story = lasting()
-    story.told(B, CHILDREN, "/a", 4)
+    story.notify(B, CHILDREN, "/a", 4)
     asked = story.begins(B, Op.CHECK_WATCHES, PathTypeRequest("/a", 4))
     story.ends(asked, 5, error=Code.THROTTLEDOP)
     story.check()

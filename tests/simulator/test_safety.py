@@ -292,9 +292,9 @@ def test_highest_reply_zxid_is_parsed_across_chunks() -> None:
     for greeting, highest in ((bytes(36), 9), (bytes(37), 9), (bytes(36) + b"\1", 0)):
         stream = frame(greeting) + b"".join(replies)
         for size in (1, 7, 19, 1000):
-            told = Replies()
-            told.asked(frame(bytes(44)))
-            assert max(told.highest_zxid(stream[at : at + size]) for at in range(0, len(stream), size)) == highest
+            checker = Replies()
+            checker.asked(frame(bytes(44)))
+            assert max(checker.highest_zxid(stream[at : at + size]) for at in range(0, len(stream), size)) == highest
     word = Replies()
     word.asked(b"ruok")
     assert word.highest_zxid(b"imok" * 100) == 0

@@ -99,13 +99,13 @@ def test_run_survives_each_fault_kind(kind: str) -> None:
 
 @pytest.mark.long
 def test_campaign_summary_totals_reports() -> None:
-    told: list[Report] = []
-    summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=told.append)
-    assert [report.plan.seed for report in told] == [0, 1, 2]
+    reports: list[Report] = []
+    summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=reports.append)
+    assert [report.plan.seed for report in reports] == [0, 1, 2]
     assert summary.seeds == 3
     assert summary.failures == []
-    assert summary.transactions == sum(report.transactions for report in told) > 0
-    assert summary.virtual_s == sum(report.virtual_s for report in told)
+    assert summary.transactions == sum(report.transactions for report in reports) > 0
+    assert summary.virtual_s == sum(report.virtual_s for report in reports)
 
 
 def test_campaign_stops_at_time_limit() -> None:

@@ -87,10 +87,10 @@ async def test_snapshot_and_log_load_times_are_reported_separately(autojump_cloc
     assert event.log_txns == 1
     assert 1000 <= event.snapshot_ms < 10_000 <= event.duration_ms
     metrics.read(event)
-    told = flatten(metrics.values())
-    assert told["sum_startup_snap_load_time"] == event.snapshot_ms
-    assert told["sum_dbinittime"] == event.duration_ms
-    assert told["sum_startup_txns_load_time"] == event.duration_ms - event.snapshot_ms
+    reported = flatten(metrics.values())
+    assert reported["sum_startup_snap_load_time"] == event.snapshot_ms
+    assert reported["sum_dbinittime"] == event.duration_ms
+    assert reported["sum_startup_txns_load_time"] == event.duration_ms - event.snapshot_ms
 
 
 async def test_restart_applies_all_logged_transactions(nursery: trio.Nursery) -> None:

@@ -507,38 +507,38 @@ async def test_watches_fire_for_writes_through_other_peer(autojump_clock: MockCl
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         here, there = others(ensemble, leader)
-        told: list[tuple[EventType | None, str]] = []
+        notifications: list[tuple[EventType | None, str]] = []
 
         def tell(event: WatchEvent) -> None:
-            told.append((event.type, event.path))
+            notifications.append((event.type, event.path))
 
         async with ensemble.client(here) as watcher, ensemble.client(there) as writer:
             await watcher.exists("/a", watch=tell)
             await watcher.get_children("/", watch=tell)
             await writer.create("/a")
             await watcher.sync()
-            assert set(told) == {(EventType.NODE_CREATED, "/a"), (EventType.NODE_CHILDREN_CHANGED, "/")}
-            told.clear()
+            assert set(notifications) == {(EventType.NODE_CREATED, "/a"), (EventType.NODE_CHILDREN_CHANGED, "/")}
+            notifications.clear()
             await watcher.get("/a", watch=tell)
             await writer.set("/a", b"1")
             await writer.set("/a", b"2")
             await watcher.sync()
-            assert told == [(EventType.NODE_DATA_CHANGED, "/a")]
+            assert notifications == [(EventType.NODE_DATA_CHANGED, "/a")]
 
 
 async def test_watch_survives_failover_without_missing_event(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         here, there = others(ensemble, leader)
-        told: list[tuple[EventType | None, str]] = []
+        notifications: list[tuple[EventType | None, str]] = []
         async with ensemble.client(here, there) as watcher, ensemble.client(leader) as writer:
             await writer.create("/a")
             await watcher.sync()
-            await watcher.get("/a", watch=lambda event: told.append((event.type, event.path)))
+            await watcher.get("/a", watch=lambda event: notifications.append((event.type, event.path)))
             await ensemble.crash(here)
             await writer.set("/a", b"meanwhile")
             await watcher.sync()
-            assert told == [(EventType.NODE_DATA_CHANGED, "/a")]
+            assert notifications == [(EventType.NODE_DATA_CHANGED, "/a")]
 
 
 async def test_restarted_learner_catches_up_by_diff(autojump_clock: MockClock) -> None:

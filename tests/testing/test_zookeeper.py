@@ -428,10 +428,10 @@ async def test_partitioned_client_loses_session_and_ephemerals(autojump_clock: M
     async with open_ensemble(network) as ensemble:
         await ensemble.wait_serving()
         states: list[State] = []
-        told: list[Any] = []
+        notifications: list[Any] = []
 
         def tell(event: WatchEvent) -> None:
-            told.append((event.type, event.path, trio.current_time()))
+            notifications.append((event.type, event.path, trio.current_time()))
 
         async with (
             ensemble.client(node="here", on_state=states.append) as lost,
@@ -443,7 +443,7 @@ async def test_partitioned_client_loses_session_and_ephemerals(autojump_clock: M
             for peer in ensemble.peers:
                 network.cut("here", f"peer{peer}")
             await trio.sleep(20)
-            ((kind, path, at),) = told
+            ((kind, path, at),) = notifications
             assert (kind, path) == (EventType.NODE_DELETED, "/lock")
             # Last heard of by a ping a third of the timeout before the cut at the latest.
             assert TIMEOUT_MS * 2 / 3 / 1000 < at - cut_at < (TIMEOUT_MS + PING_MS + 2 * TICK_MS) / 1000

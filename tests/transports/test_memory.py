@@ -535,8 +535,8 @@ async def test_concurrent_receive_raises(autojump_clock: MockClock, ends: tuple[
 
 async def test_tap_sees_frames_with_their_origin() -> None:
     network = MemoryNetwork()
-    told: list[tuple[tuple[str, str], int, bool, bytes, int]] = []
-    network.tap = lambda *frame: told.append(frame)
+    tapped: list[tuple[tuple[str, str], int, bool, bytes, int]] = []
+    network.tap = lambda *frame: tapped.append(frame)
     listener = await network.transport("b").listen(Address("memory", "b", 7), frame_bytes_max=100)
     dialled = await network.transport("a").connect(Address("memory", "b", 7), frame_bytes_max=100)
     again = await network.transport("a").connect(Address("memory", "b", 7), frame_bytes_max=100)
@@ -544,7 +544,7 @@ async def test_tap_sees_frames_with_their_origin() -> None:
     await dialled.send(b"hi")
     await accepted.send(b"ho")
     await again.send(b"hi")
-    assert told == [
+    assert tapped == [
         (("a", "b"), 7, True, b"hi", 1),
         (("a", "b"), 7, False, b"ho", 1),
         (("a", "b"), 7, True, b"hi", 2),

@@ -28,14 +28,14 @@ async def refused(
     listener: WebSocketListener, headers: dict[str, str], resource: str = RESOURCE, subprotocol: str = SUBPROTOCOL
 ) -> int:
     """Connect with these headers, and return the HTTP status of the rejection."""
-    told = [(name.encode(), value.encode()) for name, value in headers.items()]
+    encoded_headers = [(name.encode(), value.encode()) for name, value in headers.items()]
     host, port = listener.address.host, listener.address.port
     status = 0
     async with await trio.open_tcp_stream(host, port) as stream:
         try:
             async with trio.open_nursery() as nursery:
                 await wrap_client_stream(
-                    nursery, stream, host, resource, subprotocols=[subprotocol], extra_headers=told
+                    nursery, stream, host, resource, subprotocols=[subprotocol], extra_headers=encoded_headers
                 )
         except* ConnectionRejected as rejected:
             status = next(each.status_code for each in rejected.exceptions if isinstance(each, ConnectionRejected))

@@ -33,11 +33,11 @@ class Listener:
     auth = ()
 
     def __init__(self, tree):
-        self.told = []
+        self.notifications = []
         tree.watches.add_persistent("/", self, recursive=True)
 
     def notify(self, event_type, path, zxid):
-        self.told.append((event_type, path, zxid))
+        self.notifications.append((event_type, path, zxid))
 
 
 def create(path, data=b"", *, ephemeral=False):
@@ -88,8 +88,8 @@ MUCH_DATA = {
 
 @pytest.mark.parametrize("make", LONG.values(), ids=LONG)
 def test_sliced_apply_matches_unsliced_apply(make):
-    one, told = grown()
-    other, told_too = grown()
+    one, one_listener = grown()
+    other, other_listener = grown()
     zxid = one.last_zxid + 1
     long = txn(zxid, *make(one))
     assert is_long(one, long)
@@ -106,7 +106,7 @@ def test_sliced_apply_matches_unsliced_apply(make):
     assert (other.digest, other.last_zxid, other.data_bytes) == (one.digest, one.last_zxid, one.data_bytes)
     assert {path: node.stat for path, node in other.nodes.items()} == {p: node.stat for p, node in one.nodes.items()}
     assert (other.ephemerals, other.sessions) == (one.ephemerals, one.sessions)
-    assert sorted(told_too.told) == sorted(told.told)
+    assert sorted(other_listener.notifications) == sorted(one_listener.notifications)
 
 
 @pytest.mark.parametrize("make", LONG.values(), ids=LONG)
@@ -115,9 +115,11 @@ def test_slices_are_small_and_declare_touched_paths(make):
     long = LongTxn(tree, txn(tree.last_zxid + 1, *make(tree)))
     done = False
     while not done:
-        before, known = len(listener.told), set(long.touched)
+        before, known = len(listener.notifications), set(long.touched)
         done = long.apply_slice()
-        changed = [path for event, path, _ in listener.told[before:] if event != EventType.NODE_CHILDREN_CHANGED]
+        changed = [
+            path for event, path, _ in listener.notifications[before:] if event != EventType.NODE_CHILDREN_CHANGED
+        ]
         assert len(changed) <= SLICE_WRITE_NODES
         assert {*changed, *map(parent_of, changed)} <= known
 

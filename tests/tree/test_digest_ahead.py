@@ -24,7 +24,7 @@ class Telling(Server):
     def __init__(self) -> None:
         super().__init__()
         self.proposed: list[Txn] = []
-        self.told: list[int] = []
+        self.digests: list[int] = []
         self.compared = 0
 
     def prepare(self, client: Connection, op: int, body: Record | bytes = b"", cxid: int = 1, owner: object = 1) -> Txn:
@@ -36,12 +36,12 @@ class Telling(Server):
 
     def propose(self, txn: Txn) -> None:
         self.proposed.append(txn)
-        self.told.append(predict_digest(self.tree, self.proposed))
+        self.digests.append(predict_digest(self.tree, self.proposed))
 
     def commit(self, txn: Txn) -> Applied:
         assert txn is self.proposed.pop(0)
         applied = super().commit(txn)
-        assert self.told.pop(0) == self.tree.digest
+        assert self.digests.pop(0) == self.tree.digest
         assert self.tree.digest == sum(node_digest(path, node) for path, node in self.tree.nodes.items())
         self.compared += 1
         return applied
@@ -54,15 +54,13 @@ class Telling(Server):
     st.randoms(),
 )
 @settings(max_examples=200, deadline=None)
-def test_predicted_digests_match_for_any_history(
-    history: list[Step | list[Step]], often: float, chance: Random
-) -> None:
+def test_predicted_digests_match_for_any_history(history: list[Step | list[Step]], often: float, rng: Random) -> None:
     """Transactions are applied singly or in batches, so a proposal may or may not build on pending ones."""
     server = Telling()
     clients = Clients(server)
     for step in history:
         clients.prepare(step)
-        if chance.random() < often:
+        if rng.random() < often:
             clients.commit()
     clients.commit()
     assert server.compared > 0

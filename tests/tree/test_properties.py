@@ -83,7 +83,7 @@ def multi_codes(txn: Txn) -> list[int]:
 @pytest.mark.slow
 @given(st.lists(st.one_of(open_nodes, open_nodes, closes, st.lists(open_nodes, max_size=4)), max_size=30), st.randoms())
 @settings(max_examples=100, deadline=None)
-def test_random_history_matches_model(history: list[Step | list[Step]], chance: Random) -> None:
+def test_random_history_matches_model(history: list[Step | list[Step]], rng: Random) -> None:
     """Result codes are decided while earlier requests are pending; the trees are compared once all are applied."""
     server = Server()
     clients, model = Clients(server), Model()
@@ -97,7 +97,7 @@ def test_random_history_matches_model(history: list[Step | list[Step]], chance: 
         else:
             code = model.step(step, clients.open[step[1]].session)
             assert code_of(clients.prepare(step)) == code
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             clients.commit()
     clients.commit()
     tree = server.tree

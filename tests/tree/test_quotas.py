@@ -20,13 +20,13 @@ class Scene:
 
     def __init__(self, *, enforces: bool = True) -> None:
         self.server = Server()
-        self.told: list[tuple[Excess, bool]] = []
+        self.reports: list[tuple[Excess, bool]] = []
         options = PrepOptions(enforces_quotas=enforces)
         self.server.prep = Prep(
             self.server.tree,
             self.server.tracker,
             options,
-            on_excess=lambda excess, *, refused: self.told.append((excess, refused)),
+            on_excess=lambda excess, *, refused: self.reports.append((excess, refused)),
         )
         self.client = self.server.connect(1)
 
@@ -159,7 +159,7 @@ def test_limits_on_root_or_outside_quota_tree_are_ignored() -> None:
     scene.create("/zookeeper/quotable/zookeeper_limits")
     assert scene.tree.quotas == set()
     assert scene.create("/a") == 0
-    assert scene.told == []
+    assert scene.reports == []
     assert copy_of(scene.tree).quotas == set()
 
 
@@ -198,7 +198,7 @@ def test_limits_without_stats_are_not_enforced() -> None:
     scene.create(f"{QUOTA}/a")
     scene.create(f"{QUOTA}/a/zookeeper_limits", b"count=1,bytes=-1=;countHardLimit=1")
     assert scene.create("/a/b") == 0
-    assert scene.told == []
+    assert scene.reports == []
     scene.create(f"{QUOTA}/a/zookeeper_stats")
     assert scene.stats("/a") == b"count=2,bytes=0"
     assert scene.create("/a/c") == Code.QUOTAEXCEEDED
@@ -221,7 +221,7 @@ def test_hard_limit_is_enforced() -> None:
     assert scene.delete("/a/c") == 0
     assert scene.create("/a/d", b"") == 0
     assert scene.stats("/a") == b"count=3,bytes=5"
-    assert scene.told == [
+    assert scene.reports == [
         (Excess("/a", "bytes", True, 6, 7), True),
         (Excess("/a", "bytes", True, 6, 7), True),
         (Excess("/a", "count", True, 3, 4), True),
@@ -235,7 +235,7 @@ def test_limit_only_warns_unless_hard_and_enforced(enforces: bool) -> None:
     scene.quota("/a", b"count=1,bytes=-1=;byteHardLimit=3")
     assert scene.create("/a/b", b"123") == 0
     assert scene.set("/a/b", b"1234") == (Code.QUOTAEXCEEDED if enforces else 0)
-    assert scene.told == [
+    assert scene.reports == [
         (Excess("/a", "count", False, 1, 2), False),
         (Excess("/a", "bytes", True, 3, 4), enforces),
     ]
@@ -246,7 +246,7 @@ def test_hard_limit_overrides_soft_limit() -> None:
     scene.create("/a")
     scene.quota("/a", b"count=1,bytes=1=;byteHardLimit=9;countHardLimit=9")
     assert scene.create("/a/b", b"123") == 0
-    assert scene.told == []
+    assert scene.reports == []
 
 
 def test_exceeded_limit_rejects_size_changes_above_limit() -> None:

@@ -160,10 +160,10 @@ def test_set_watches_stops_at_null_list(server: Server) -> None:
 
 def test_multi_read_response_size_limit(server: Server) -> None:
     part = MultiHeader(Op.GET_DATA, False, -1).encode() + PathWatchRequest("/a", False).encode()
-    asked, told = 2 * part + MULTI_END, 2 * len(get_data(server.tree, "/a", []))
-    assert list(multi_read(server.tree, asked, 0, [], told))
+    asked, reply_bytes = 2 * part + MULTI_END, 2 * len(get_data(server.tree, "/a", []))
+    assert list(multi_read(server.tree, asked, 0, [], reply_bytes))
     with pytest.raises(RequestTooLong):
-        list(multi_read(server.tree, asked, 0, [], told - 1))
+        list(multi_read(server.tree, asked, 0, [], reply_bytes - 1))
 
 
 def test_multi_read_yields_within_long_child_list() -> None:

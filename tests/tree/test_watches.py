@@ -205,9 +205,9 @@ def test_watch_table_matches_model(steps: list[tuple[str, str, int, int]]) -> No
                 w for w in range(3)
                 if plain.get((path, w), 0) or any(plain.get((p, w), 0) & Mode.RECURSIVE for p in above)
             }  # fmt: skip
-            told = table.triggered(path)
-            assert len(told) == len(set(told))
-            assert {ears.index(ear) for ear in told if isinstance(ear, Ear)} == expected
+            notified = table.triggered(path)
+            assert len(notified) == len(set(notified))
+            assert {ears.index(ear) for ear in notified if isinstance(ear, Ear)} == expected
             for w in range(3):
                 plain[path, w] = plain.get((path, w), 0) & ~Mode.STANDARD
         plain = {key: held for key, held in plain.items() if held}

@@ -144,11 +144,11 @@ def one_way(pieces: list[Piece], *, outgoing: bool) -> list[bytes]:
 
 def cuts(stream: bytes, seed: int) -> list[bytes]:
     """The stream in pieces of random sizes, most of them small, some empty."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     chunks = []
     at = 0
     while at < len(stream):
-        size = chance.choice((0, 1, 2, 3, 5, 17, 400))
+        size = rng.choice((0, 1, 2, 3, 5, 17, 400))
         chunks.append(stream[at : at + size])
         at += size
     return chunks

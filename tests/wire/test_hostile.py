@@ -90,32 +90,32 @@ def test_splitters_handle_arbitrary_streams(chunks: list[bytes]) -> None:
             break
 
 
-def mutated(data: bytes, chance: random.Random) -> bytes:
+def mutated(data: bytes, rng: random.Random) -> bytes:
     changed = bytearray(data)
-    for _ in range(chance.choice((1, 1, 2, 5))):
-        at = chance.randrange(len(changed) + 1)
-        match chance.randrange(4):
+    for _ in range(rng.choice((1, 1, 2, 5))):
+        at = rng.randrange(len(changed) + 1)
+        match rng.randrange(4):
             case 0:
-                changed[at : at + 1] = bytes((chance.randrange(256),))
+                changed[at : at + 1] = bytes((rng.randrange(256),))
             case 1:
-                nasty = chance.choice(NASTY)
+                nasty = rng.choice(NASTY)
                 changed[at : at + len(nasty)] = nasty
             case 2:
-                del changed[at : at + chance.randrange(1, 9)]
+                del changed[at : at + rng.randrange(1, 9)]
             case _:
-                changed[at:at] = changed[at : at + chance.randrange(1, 9)]
+                changed[at:at] = changed[at : at + rng.randrange(1, 9)]
     return bytes(changed)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_decoders_handle_mutated_vectors(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     results = [0, 0]
     for vector in load_vectors():
         before, behind = framing_of(vector.kind)
         payload = vector.data[before : len(vector.data) - behind]
         for _ in range(4):
-            results[tolerate(dissect, vector.kind, mutated(payload, chance))] += 1
+            results[tolerate(dissect, vector.kind, mutated(payload, rng))] += 1
     refused, read = results
     assert refused > 200
     assert read > 200
@@ -123,13 +123,13 @@ def test_decoders_handle_mutated_vectors(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_decoders_handle_mutated_native_frames(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     packets = [QuorumPacket(2, (1 << 32) + at, bytes(at), [("ip", "::1")]) for at in range(9)]
     notification = encode_notification(Notification(PeerState.LEADING, 3, 1 << 40, 2, 1, 2, "server.1=a\nversion=0"))
     refused = 0
     for _ in range(300):
-        refused += not tolerate(decode_packets, mutated(encode_packets(packets), chance))
-        refused += not tolerate(decode_notification, mutated(notification, chance))
+        refused += not tolerate(decode_packets, mutated(encode_packets(packets), rng))
+        refused += not tolerate(decode_notification, mutated(notification, rng))
     assert refused > 100
 
 

@@ -261,10 +261,11 @@ def test_recorded_quorum_links_decode_with_any_chunking(scenario: str) -> None:
         if not name.startswith(("l", "o")):
             continue
         for direction, sent in link.items():
-            told = [(kind, data) for kind, data in sent if kind != "proof"]
-            stream = b"".join(data for _, data in told)
+            selected = [(kind, data) for kind, data in sent if kind != "proof"]
+            stream = b"".join(data for _, data in selected)
             expected = [
-                data.removesuffix(SIGNATURE) if kind == "snapshot" else decode_jute(data)[0].type for kind, data in told
+                data.removesuffix(SIGNATURE) if kind == "snapshot" else decode_jute(data)[0].type
+                for kind, data in selected
             ]
             for chunks in ([stream], bytewise(stream), cuts(stream, seed=len(stream))):
                 translator = from_learner() if direction == ">" else FromMaster(BYTES_MAX)

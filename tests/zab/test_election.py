@@ -241,10 +241,10 @@ test_chaos = pytest.mark.slow(Chaos.TestCase)
 @settings(max_examples=150, deadline=None)
 @given(
     histories=st.lists(st.tuples(st.integers(0, 2), st.integers(0, 3)), min_size=1, max_size=6),
-    chance=st.randoms(use_true_random=False),
+    rng=st.randoms(use_true_random=False),
 )
 @pytest.mark.slow
-def test_best_history_wins_in_first_round(histories: list[tuple[int, int]], chance: random.Random) -> None:
+def test_best_history_wins_in_first_round(histories: list[tuple[int, int]], rng: random.Random) -> None:
     """Peers that start together over links that keep order follow the one with the best history, in the first round."""
     ids = range(1, len(histories) + 1)
     world = World(QuorumConfig(members(ids)))
@@ -252,12 +252,12 @@ def test_best_history_wins_in_first_round(histories: list[tuple[int, int]], chan
         world.epochs[sid], world.zxids[sid] = epoch, zxid
     best = max(ids, key=lambda sid: (*histories[sid - 1], sid))
 
-    to_start = chance.sample(ids, len(ids))
+    to_start = rng.sample(ids, len(ids))
     while to_start or world.wire:
-        if to_start and (not world.wire or chance.random() < 0.2):
+        if to_start and (not world.wire or rng.random() < 0.2):
             world.look(to_start.pop())
         else:
-            pair = chance.choice(sorted({entry[:2] for entry in world.wire}))
+            pair = rng.choice(sorted({entry[:2] for entry in world.wire}))
             world.deliver(next(i for i, entry in enumerate(world.wire) if entry[:2] == pair))
     # All votes arrived, so nobody even had to wait.
     assert {sid: (done.vote.leader, done.vote.round) for sid, done in world.done.items()} == dict.fromkeys(

@@ -245,8 +245,8 @@ FULL, LAGS, EMPTY = (5, 0x500000009), (5, 0x500000002), (0, 0)
 def test_leader_eligibility_with_empty_disks_or_changed_members(
     listed: QuorumConfig, under: QuorumConfig, acks: dict[int, tuple[int, int]], leads: bool
 ) -> None:
-    told = [(sid, *known) for sid, known in acks.items()]
-    assert agreed(told[0][0], listed, *told, under=(under,)) == leads
+    reported = [(sid, *known) for sid, known in acks.items()]
+    assert agreed(reported[0][0], listed, *reported, under=(under,)) == leads
 
 
 @pytest.mark.parametrize("known", [(1, 0), (1, 1 << 32), (3, 2 << 32)])

@@ -67,7 +67,7 @@ def test_phase_transitions_match_table(phase: Phase, kind: PacketType) -> None:
 def test_early_commit_requires_leader_and_local_flush(letters: list[str], data: st.DataObject) -> None:
     """Tries every possible order of proposal, leader's flush, local flush, LOGGED and COMMIT."""
     machine = serving()
-    proposed = leaders_log = flushed = reported = told = 0
+    proposed = leaders_log = flushed = reported = announced = 0
     applied: list[int] = []
     for letter in letters:
         batch = []
@@ -82,14 +82,14 @@ def test_early_commit_requires_leader_and_local_flush(letters: list[str], data: 
         elif letter == "R" and leaders_log:
             reported = leaders_log
             batch = [packet(f"LOGGED:2.{reported}")]
-        elif letter == "C" and told < min(leaders_log, flushed):
-            told = data.draw(st.integers(told + 1, min(leaders_log, flushed)))
-            batch = [packet(f"COMMIT:2.{told}")]
+        elif letter == "C" and announced < min(leaders_log, flushed):
+            announced = data.draw(st.integers(announced + 1, min(leaders_log, flushed)))
+            batch = [packet(f"COMMIT:2.{announced}")]
         for effect in machine.receive_batch(batch):
             if isinstance(effect, effects.Commit):
                 applied += [zxid & 0xFFFFFFFF for zxid, _ in effect.records]
         applied += [zxid & 0xFFFFFFFF for zxid, _ in machine.commit_early()]
-        assert applied == list(range(1, max(told, min(reported, flushed)) + 1))
+        assert applied == list(range(1, max(announced, min(reported, flushed)) + 1))
 
 
 def serving() -> Learner:

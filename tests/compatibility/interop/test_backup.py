@@ -15,7 +15,7 @@ from tests.kit.launcher import Zookeeper, four_letter, free_ports, mode, wait_un
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble, tree_of
 from tests.kit.samples import sample
-from tests.tools.backup.kit import replayed, told
+from tests.tools.backup.kit import replayed, tree_state
 from trioquorum.tools.backup import archive
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.wire.zxid import zxid_counter
@@ -74,7 +74,7 @@ def test_backups_under_load_match_log(fresh: Ensemble, tmp_path: Path) -> None:
             again = trio.run(replayed, logs, zxid)
             if not zxid_counter(zxid):
                 again.last_zxid = zxid  # the start of an epoch is in no log
-            assert told(tree) == told(again), f"backup {number} is not what the log of peer {i} says"
+            assert tree_state(tree) == tree_state(again), f"backup {number} is not what the log of peer {i} says"
 
 
 def test_backup_waits_for_leader_election(fresh: Ensemble, tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_restored_ensemble_resumes_from_backup(old: Ensemble, peers: int, tmp_pa
         again.close()
         for i in new.ids:
             assert new.stop(i) == 0
-        trees = [told(trio.run(load_directory, new.data_dir(i)).tree) for i in new.ids]
+        trees = [tree_state(trio.run(load_directory, new.data_dir(i)).tree) for i in new.ids]
         assert all(tree == trees[0] for tree in trees)
 
 
@@ -166,7 +166,7 @@ def test_standalone_backup_under_load(tmp_path: Path) -> None:
             progress(load, 50)
         _, tree = archive.read(tmp_path / "backup")
         again = trio.run(replayed, files(server.folder / "data"), int(manifest["zxid"], 16))
-        assert told(tree) == told(again)
+        assert tree_state(tree) == tree_state(again)
         refused = run("backup", tmp_path / "other", "--hosts", f"127.0.0.1:{port}")
         assert refused.returncode == 2
         assert "--data-dir" in refused.stderr

@@ -132,8 +132,8 @@ def test_leader_rejects_writes_when_disk_is_nearly_full(peers: Ensemble) -> None
     assert figure(peers, leader, "disk_nearly_full") == 1
     assert 0 < figure(peers, leader, "disk_free_bytes") < RESERVE_BYTES
     assert figure(peers, leader, "writes_refused") >= 20
-    told = peers.events(leader, "disk_nearly_full")
-    assert [(event["level"], event["reserve_bytes"]) for event in told] == [("warning", RESERVE_BYTES)]
+    warnings = peers.events(leader, "disk_nearly_full")
+    assert [(event["level"], event["reserve_bytes"]) for event in warnings] == [("warning", RESERVE_BYTES)]
     clear(peers, leader)
     for i, client in clients.items():
         wait_until("writes are taken", lambda client=client: not refused(client), 10)

@@ -201,8 +201,8 @@ def test_wiped_majority_does_not_overwrite_surviving_data(tmp_path: Path) -> Non
         ensemble.lose_disk(2)
         ensemble.start(1, 2).wait_serving()
         ensemble.start(3)
-        (told,) = wait_until("the third says why it does not join", lambda: ensemble.events(3, "history_kept"))
-        assert "--resync" in told["remedy"]
+        (logged,) = wait_until("the third says why it does not join", lambda: ensemble.events(3, "history_kept"))
+        assert "--resync" in logged["remedy"]
         ensemble.lose_disk(1)
         ensemble.lose_disk(2)
         # The two must not find each other first, or they begin anew once more.
@@ -231,8 +231,8 @@ def test_wiped_and_lagging_peers_wait_for_up_to_date_peer(tmp_path: Path) -> Non
         ensemble.lose_disk(2)
         ensemble.kill(1)
         ensemble.start(2, 3)
-        told = wait_until("they say whom they wait for", lambda: ensemble.events(3, "voters_without_data"))
-        assert (told[0]["empty"], told[0]["missing"]) == ([2], [1])
+        logged = wait_until("they say whom they wait for", lambda: ensemble.events(3, "voters_without_data"))
+        assert (logged[0]["empty"], logged[0]["missing"]) == ([2], [1])
         ensemble.start(1).wait_serving()
         client = ensemble.client(2)
         client.sync("/")

@@ -375,10 +375,10 @@ def test_java_client_authenticates_with_kerberos(realm: Mapping[str, str], tmp_p
         server.start()
         server.wait_serving()
         command += ["-server", f"localhost:{port}", "whoami"]
-        told = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     finally:
         server.stop()
-    assert f"sasl: {CLIENT}" in told.stdout, told.stderr
+    assert f"sasl: {CLIENT}" in result.stdout, result.stderr
 
 
 @needs_kdc

@@ -58,15 +58,15 @@ async def test_etcd_generator_counts_every_call(mix: dict[str, int]) -> None:
 
     async with fake_etcd(count) as port:
         outcome = await load(job(port, mix))
-    around = 2 * (1 + 1)  # of each connection a folder and a key
+    setup_writes = 2 * (1 + 1)  # of each connection a folder and a key
     assert outcome.checked == asked.total()
     assert asked["DeleteRange"] == 2
-    puts, gets = asked["Put"] - around, asked["Range"]
+    puts, gets = asked["Put"] - setup_writes, asked["Range"]
     assert outcome.sets + outcome.creates <= puts
     assert outcome.gets <= gets
     assert outcome.operations >= 2 * 8
     assert sum(count for _, count in outcome.latency_us) == outcome.operations
-    assert deleted == around + (puts if "create" in mix else 0)
+    assert deleted == setup_writes + (puts if "create" in mix else 0)
 
 
 @needs_compiler
@@ -144,8 +144,8 @@ async def test_etcd_counts_match_server_state(tmp_path: Path) -> None:
 
 
 def _version(port: int, key: str) -> int:
-    told = json.dumps({"key": base64.b64encode(key.encode()).decode(), "serializable": True})
-    with urlopen(f"http://{HOST}:{port}/v3/kv/range", told.encode()) as answer:
+    request = json.dumps({"key": base64.b64encode(key.encode()).decode(), "serializable": True})
+    with urlopen(f"http://{HOST}:{port}/v3/kv/range", request.encode()) as answer:
         return int(json.load(answer)["kvs"][0]["version"])
 
 

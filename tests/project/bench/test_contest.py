@@ -236,8 +236,8 @@ def test_missing_comparator_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
     class Missing(etcd.Etcd):
         pass
 
-    told = comparators.Comparator(Missing, lambda: "no etcd here", dict)
-    monkeypatch.setitem(comparators.COMPARATORS, comparators.Name.ETCD, told)
+    comparator = comparators.Comparator(Missing, lambda: "no etcd here", dict)
+    monkeypatch.setitem(comparators.COMPARATORS, comparators.Name.ETCD, comparator)
     own = tmp_path / "own.toml"
     own.write_text(SMALL)
     arguments = ["compare", str(own), "--against", "etcd", "--rounds", "1", "--seconds", "0.2", "--heat-up-s", "0"]

@@ -89,8 +89,8 @@ async def test_invalid_reply_fails_generator(
 async def test_open_loop_respects_target_rate() -> None:
     async with fake_server() as port:
         outcome = await load(job(port, {"set": 1}, rate=200.0, measure_s=1.0))
-    around = 2 * 2 * 2  # a folder and a znode of each connection, created and deleted
-    assert 0 < outcome.checked - around <= 211  # in 1.05 s
+    setup_writes = 2 * 2 * 2  # a folder and a znode of each connection, created and deleted
+    assert 0 < outcome.checked - setup_writes <= 211  # in 1.05 s
     assert sum(count for _, count in outcome.latency_us) == outcome.operations
 
 

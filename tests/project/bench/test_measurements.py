@@ -106,8 +106,8 @@ def test_memory_benchmark_runs(tmp_path: Path) -> None:
     assert list(figures) == list(memory.LABELS)
     assert 0 < figures["znode_bytes"] < 2000
     assert len((tmp_path / "lines").read_text().splitlines()) == len(figures)
-    told = memory.summary({"trioquorum": figures})
-    assert all(label in told for label in memory.LABELS.values())
+    summary = memory.summary({"trioquorum": figures})
+    assert all(label in summary for label in memory.LABELS.values())
     assert json.loads((tmp_path / "lines").read_text().splitlines()[0])["contestant"] == "trioquorum"
 
 

@@ -136,8 +136,8 @@ async def test_writes_require_quorum_with_free_space(autojump_clock: MockClock) 
             disks.clear(one)
             await ensemble.wait_until(lambda: len(events_of(ensemble, VotersLackRoom, leader)) == 2)
             await client.create("/two-have-room-again")
-        told = [(it.event.peers, it.event.refuses_writes) for it in events_of(ensemble, VotersLackRoom)]
-        assert told == [((one, other), True), ((), False)]
+        reports = [(it.event.peers, it.event.refuses_writes) for it in events_of(ensemble, VotersLackRoom)]
+        assert reports == [((one, other), True), ((), False)]
         assert not events_of(ensemble, DiskIsFull)
 
 

@@ -32,7 +32,7 @@ async def _broken(story: Callable[[], Awaitable[None]]) -> str:
     return str(caught.value).partition(":")[0]
 
 
-async def _new_disks(*peers: int, told: bool) -> None:
+async def _new_disks(*peers: int, declared: bool) -> None:
     """Write a znode, then restart these peers with empty disks."""
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()
@@ -40,14 +40,14 @@ async def _new_disks(*peers: int, told: bool) -> None:
         await ensemble.stop()
         for peer in peers:
             ensemble.peers[peer].disk = MemoryDisk()
-            if told:
+            if declared:
                 ensemble.safety.wiped(peer)
         await ensemble.start()
         await ensemble.wait_serving()
 
 
 async def test_checker_detects_lost_writes_when_all_disks_are_wiped(autojump_clock: MockClock) -> None:
-    assert await _broken(partial(_new_disks, 1, 2, 3, told=True)) == "acknowledged writes survive every leader"
+    assert await _broken(partial(_new_disks, 1, 2, 3, declared=True)) == "acknowledged writes survive every leader"
 
 
 @pytest.mark.parametrize("gone", [2, 3])
@@ -82,8 +82,8 @@ async def test_empty_voter_does_not_complete_quorum_of_ensemble_with_data(autoju
         await ensemble.start(1)
         await trio.sleep(60)
         assert {ensemble.peers[peer].established for peer in (1, 2)} == {None}
-        told = events_of(ensemble, VotersWithoutData, 2)[0].event
-        assert (told.empty, told.missing) == ((1,), (3,))
+        reported = events_of(ensemble, VotersWithoutData, 2)[0].event
+        assert (reported.empty, reported.missing) == ((1,), (3,))
         await ensemble.start(3)
         await ensemble.wait_serving()
         assert "/a" in (await assert_all_equal(ensemble)).nodes
@@ -91,8 +91,8 @@ async def test_empty_voter_does_not_complete_quorum_of_ensemble_with_data(autoju
 
 async def test_checker_accepts_wiped_disk_only_if_declared(autojump_clock: MockClock) -> None:
     """A declared wipe is fine while a quorum has all data; an undeclared one counts as a broken promise."""
-    await _new_disks(1, told=True)
-    assert await _broken(partial(_new_disks, 1, told=False)) == "epochs never decrease"
+    await _new_disks(1, declared=True)
+    assert await _broken(partial(_new_disks, 1, declared=False)) == "epochs never decrease"
 
 
 @pytest.mark.slow

@@ -365,9 +365,9 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
     """Followers, leaders and observers crash and are cut off while clients of observers write."""
 
     async def run() -> None:
-        chance = random.Random(f"observer masters/{seed}")
+        rng = random.Random(f"observer masters/{seed}")
         network = MemoryNetwork()
-        network.delay("peer1", "peer4", 0.01, jitter_s=0.05, random=chance)
+        network.delay("peer1", "peer4", 0.01, jitter_s=0.05, random=rng)
         writers = Writers("/w")
         async with open_ensemble(network, observers=2, observer_masters=VOTERS, flush_latency_s=0.002) as ensemble:
             await ensemble.wait_serving()
@@ -376,14 +376,14 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
                 for task in range(5):
                     nursery.start_soon(writers.write, client, str(task), 0.2)
                 for _ in range(8):
-                    if chance.random() < 0.5:
-                        victim = chance.choice(ensemble.running())
-                        await ensemble.crash(victim, torn_bytes=chance.randrange(100))
-                        await trio.sleep(chance.random() * 5)
+                    if rng.random() < 0.5:
+                        victim = rng.choice(ensemble.running())
+                        await ensemble.crash(victim, torn_bytes=rng.randrange(100))
+                        await trio.sleep(rng.random() * 5)
                         await ensemble.start(victim)
                     else:
-                        network.cut(*chance.sample(["peer1", "peer2", "peer3", "peer4", "peer5"], 2))
-                        await trio.sleep(chance.random() * 15)
+                        network.cut(*rng.sample(["peer1", "peer2", "peer3", "peer4", "peer5"], 2))
+                        await trio.sleep(rng.random() * 15)
                         ensemble.heal()
                     await ensemble.wait_serving()
                 await ensemble.wait_until(partial(writers.reached, len(writers.acked) + 20))
@@ -401,7 +401,7 @@ def test_unused_observer_master_port_has_no_overhead() -> None:
     def sent(masters: tuple[int, ...]) -> list[bytes]:
         network = MemoryNetwork()
         frames: list[bytes] = []
-        network.tap = lambda *told: frames.append(told[-1])
+        network.tap = lambda *tapped: frames.append(tapped[-1])
 
         async def run() -> int:
             async with open_ensemble(network, observer_masters=masters, seed=1) as ensemble:

@@ -73,8 +73,12 @@ async def test_quota_warning_is_emitted_once_a_minute(autojump_clock: MockClock)
                 if number % 10 == 0:
                     await client.create(f"/b/{number}")
                 await trio.sleep(1)
-        told = [(it.event.path, it.event.kind) for it in events_of(ensemble, QuotaExceeded)]
-        assert {key: told.count(key) for key in told} == {("/a", "count"): 3, ("/a", "bytes"): 3, ("/b", "count"): 3}
+        reports = [(it.event.path, it.event.kind) for it in events_of(ensemble, QuotaExceeded)]
+        assert {key: reports.count(key) for key in reports} == {
+            ("/a", "count"): 3,
+            ("/a", "bytes"): 3,
+            ("/b", "count"): 3,
+        }
         assert not any(it.event.refused for it in events_of(ensemble, QuotaExceeded))
 
 

@@ -131,7 +131,7 @@ async def test_checker_follows_a_peer_until_its_stop_is_complete(victim, kind, a
                 peer.end().scope.cancel()
             emit(event)
 
-        peer.serve = lambda config, events, around: serve(config, Events(partial(stop_before, events.emit)), around)
+        peer.serve = lambda config, events, env: serve(config, Events(partial(stop_before, events.emit)), env)
         async with trio.open_nursery() as nursery, trio.open_nursery() as writers:
             nursery.start_soon(ensemble.start)
             writers.start_soon(_write, ensemble)

@@ -76,19 +76,19 @@ async def test_emptied_and_unused_containers_are_deleted(autojump_clock: MockClo
 
 @pytest.mark.slow
 async def test_idle_childless_ttl_nodes_are_deleted(autojump_clock: MockClock) -> None:
-    told: list[tuple[EventType | None, str]] = []
+    notifications: list[tuple[EventType | None, str]] = []
     async with open_ensemble(MemoryNetwork(), observers=1, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:
             for path in ("/idle", "/parent", "/written"):
                 await mortal(client, path, 90_000)
             await client.create("/parent/child")
-            await client.exists("/idle", watch=lambda event: told.append((event.type, event.path)))
+            await client.exists("/idle", watch=lambda event: notifications.append((event.type, event.path)))
             await trio.sleep(80)
             await client.set("/written", b"x")
             await trio.sleep(45)
             assert await there(client, "/idle", "/parent", "/written") == ["/parent", "/written"]
-            assert told == [(EventType.NODE_DELETED, "/idle")]
+            assert notifications == [(EventType.NODE_DELETED, "/idle")]
             await client.delete("/parent/child")
             await trio.sleep(60)
             assert await there(client, "/parent", "/written") == []

@@ -319,12 +319,12 @@ async def test_config_watch_fires_once(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), peers=3, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
         follower = next(peer for peer in (1, 2, 3) if peer != leader)
-        told: list[str] = []
+        notifications: list[str] = []
         async with operator(ensemble, leader) as client, ensemble.client(follower) as watcher:
-            await watcher.get_config(lambda event: told.append(event.path))
+            await watcher.get_config(lambda event: notifications.append(event.path))
             await client.reconfig(leaving=[6 - leader - follower])
             await watcher.sync()
-            assert told == ["/zookeeper/config"]
+            assert notifications == ["/zookeeper/config"]
 
 
 async def test_concurrent_reconfig_fails_with_reconfig_in_progress(autojump_clock: MockClock) -> None:

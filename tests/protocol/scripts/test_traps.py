@@ -58,7 +58,7 @@ def test_script(path: Path, rewrite: bool) -> None:
 
 
 def test_every_known_pitfall_has_a_test() -> None:
-    told = {int(path.name.partition("-")[0]) for path in scripts("traps")}
-    assert told | ELSEWHERE.keys() == set(range(1, 36))
-    assert told.isdisjoint(ELSEWHERE)
+    scripted = {int(path.name.partition("-")[0]) for path in scripts("traps")}
+    assert scripted | ELSEWHERE.keys() == set(range(1, 36))
+    assert scripted.isdisjoint(ELSEWHERE)
     assert [name for names in ELSEWHERE.values() for name in names if not (HERE.parents[1] / name).exists()] == []

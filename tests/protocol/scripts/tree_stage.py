@@ -78,17 +78,17 @@ class TreeStage:
 
     def apply(self, session: str, *words: str) -> str:
         said = self.prepare(session, *words)
-        told = self.commit()
-        return said + (f"\n{told}" if told else "")
+        output = self.commit()
+        return said + (f"\n{output}" if output else "")
 
     def _apply(self, txn: Txn) -> Applied:
         self._history.append(txn)
         return self._server.commit(txn)
 
     def _told(self) -> str | None:
-        told = "\n".join(self._heard)
+        output = "\n".join(self._heard)
         self._heard.clear()
-        return told or None
+        return output or None
 
     def _request(self, words: tuple[str, ...]) -> tuple[int, bytes | Record]:
         if words[0] != "multi":

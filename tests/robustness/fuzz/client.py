@@ -69,11 +69,11 @@ def _examiner() -> Examine:
 
 
 def _drawn(examine: Examine, inputs: int, seed: int) -> None:
-    chance = Random(seed)
+    rng = Random(seed)
     conversations = recorded.conversations()
     for number in range(1, inputs + 1):
-        frames = mutated(chance.choice(conversations), conversations, chance)
-        data = bytes((chance.randrange(256),)) + b"".join(frames)[:INPUT_BYTES_MAX]
+        frames = mutated(rng.choice(conversations), conversations, rng)
+        data = bytes((rng.randrange(256),)) + b"".join(frames)[:INPUT_BYTES_MAX]
         try:
             examine(data)
         except BaseException:
@@ -93,10 +93,10 @@ def _steered(atheris: Any, examine: Examine, inputs: int, seed: int, corpus: Pat
             (corpus / f"recorded-{number}").write_bytes(b"\xff" + b"".join(frames)[:INPUT_BYTES_MAX])
 
     def mutate(data: bytes, most: int, draw: int) -> bytes:
-        chance = Random(draw)
-        if len(data) < 2 or chance.random() < 0.3:
+        rng = Random(draw)
+        if len(data) < 2 or rng.random() < 0.3:
             return bytes(atheris.Mutate(data, most))
-        frames = mutated(frames_of(data[1:], INPUT_BYTES_MAX), conversations, chance)
+        frames = mutated(frames_of(data[1:], INPUT_BYTES_MAX), conversations, rng)
         return (data[:1] + b"".join(frames))[:most]
 
     options = [f"-runs={inputs}", f"-seed={seed}", f"-max_len={INPUT_BYTES_MAX}", "-rss_limit_mb=1024", "-timeout=300"]

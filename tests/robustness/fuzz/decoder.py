@@ -110,10 +110,10 @@ def examine_frames(stream: bytes, cut: int) -> None:
     assert found[0] == found[1], stream.hex()
 
 
-def changed(payload: bytes, chance: Random) -> bytes:
+def changed(payload: bytes, rng: Random) -> bytes:
     """Return ``payload`` with bytes or integers changed, truncated or duplicated, often with a different opcode."""
     data = bytearray(payload)
-    pick = chance.random
+    pick = rng.random
     for _ in range(1 + int(pick() * 3)):
         at = int(pick() * (len(data) + 1))
         kind = pick()
@@ -136,17 +136,17 @@ def run(inputs: int, seed: int) -> None:
     Raises:
         Exception: a decoder raised an unexpected exception.
     """
-    chance = Random(seed)
+    rng = Random(seed)
     payloads = [frame[_LENGTH_BYTES:] for frames in recorded.conversations() for frame in frames]
     for number in range(1, inputs + 1):
-        payload = changed(payloads[number % len(payloads)], chance)
+        payload = changed(payloads[number % len(payloads)], rng)
         try:
             examine(payload)
         except Exception:
             print(f"seed {seed}, input {number}: {payload.hex()}", flush=True)
             raise
         if number % FRAMES_EVERY == 0:
-            examine_frames(len(payload).to_bytes(4) + payload + payload, int(chance.random() * len(payload)))
+            examine_frames(len(payload).to_bytes(4) + payload + payload, int(rng.random() * len(payload)))
         if number % REPORT_EVERY == 0 or number == inputs:
             print(f"{number} inputs", flush=True)
 

@@ -63,8 +63,8 @@ async def attack(port: int, connections: int, seed: int) -> None:
 
     async def caller() -> None:
         for number in numbers:
-            chance = Random(f"{seed}/{number}")
-            data = b"".join(mutated(chance.choice(conversations), conversations, chance))[:INPUT_BYTES_MAX]
+            rng = Random(f"{seed}/{number}")
+            data = b"".join(mutated(rng.choice(conversations), conversations, rng))[:INPUT_BYTES_MAX]
             try:
                 check_answer(await talk(port, data))
             except (AssertionError, trio.TooSlowError) as error:

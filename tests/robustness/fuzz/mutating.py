@@ -22,42 +22,42 @@ def frames_of(data: bytes, most: int) -> list[bytes]:
     return [*found, data[at:]] if at < len(data) else found
 
 
-def mutated(frames: Sequence[bytes], others: Sequence[Sequence[bytes]], chance: Random) -> list[bytes]:
+def mutated(frames: Sequence[bytes], others: Sequence[Sequence[bytes]], rng: Random) -> list[bytes]:
     """Return ``frames`` with some changed, duplicated, dropped, moved or taken from another conversation."""
     changed = list(frames)
-    for _ in range(chance.choice((1, 1, 2, 3, 5))):
-        kind = chance.randrange(8)
-        at = chance.randrange(len(changed) + 1)
+    for _ in range(rng.choice((1, 1, 2, 3, 5))):
+        kind = rng.randrange(8)
+        at = rng.randrange(len(changed) + 1)
         if kind == 0 or not changed:
-            changed.insert(at, chance.choice(chance.choice(others)))
+            changed.insert(at, rng.choice(rng.choice(others)))
         elif kind == 1:
-            changed.insert(at, chance.choice(changed))
+            changed.insert(at, rng.choice(changed))
         elif kind == 2:
             del changed[at : at + 1]
         else:
-            at = chance.randrange(len(changed))
-            changed[at] = _changed(changed[at], chance)
+            at = rng.randrange(len(changed))
+            changed[at] = _changed(changed[at], rng)
     return changed
 
 
-def _changed(data: bytes, chance: Random) -> bytes:
+def _changed(data: bytes, rng: Random) -> bytes:
     """Mutate the payload of one frame; the length prefix usually stays correct."""
     payload = bytearray(data[4:])
-    for _ in range(chance.choice((1, 1, 1, 2, 4))):
-        at = chance.randrange(len(payload) + 1)
-        kind = chance.randrange(6)
+    for _ in range(rng.choice((1, 1, 1, 2, 4))):
+        at = rng.randrange(len(payload) + 1)
+        kind = rng.randrange(6)
         if kind == 0:
-            payload[at : at + 1] = bytes((chance.randrange(256),))
+            payload[at : at + 1] = bytes((rng.randrange(256),))
         elif kind == 1:
-            payload[at : at + 4] = _LENGTH.pack(chance.choice(NUMBERS))
+            payload[at : at + 4] = _LENGTH.pack(rng.choice(NUMBERS))
         elif kind == 2:
-            del payload[at : at + chance.choice((1, 4, 8, 1000))]
+            del payload[at : at + rng.choice((1, 4, 8, 1000))]
         elif kind == 3:
-            payload[at:at] = chance.randbytes(chance.choice((1, 4, 8, 30)))
+            payload[at:at] = rng.randbytes(rng.choice((1, 4, 8, 30)))
         elif kind == 4:
-            piece = payload[at : at + chance.choice((4, 8, 40))]
-            payload[at:at] = piece * chance.choice((1, 2, 20))
+            piece = payload[at : at + rng.choice((4, 8, 40))]
+            payload[at:at] = piece * rng.choice((1, 2, 20))
         elif len(payload) >= 8:
-            payload[4:8] = _LENGTH.pack(chance.choice((*range(-12, 24), *range(98, 109))))
-    size = chance.choice(NUMBERS) if chance.random() < 0.02 else len(payload)
+            payload[4:8] = _LENGTH.pack(rng.choice((*range(-12, 24), *range(98, 109))))
+    size = rng.choice(NUMBERS) if rng.random() < 0.02 else len(payload)
     return _LENGTH.pack(size) + payload

@@ -116,47 +116,47 @@ OPS = (*range(-12, 24), *range(98, 108), 2**31 - 1, -(2**31))
 EDGES = (0, 1, -1, 3, -2, 5, 255, 2**31 - 1, -(2**31), 0x0FFFFF)
 
 
-def integer(chance: random.Random) -> bytes:
-    return struct.pack(">i", chance.choice(EDGES))
+def integer(rng: random.Random) -> bytes:
+    return struct.pack(">i", rng.choice(EDGES))
 
 
-def long(chance: random.Random) -> bytes:
-    return struct.pack(">q", chance.choice((0, 1, -1, 2**63 - 1, -(2**63), chance.getrandbits(62))))
+def long(rng: random.Random) -> bytes:
+    return struct.pack(">q", rng.choice((0, 1, -1, 2**63 - 1, -(2**63), rng.getrandbits(62))))
 
 
-def path(chance: random.Random) -> bytes:
-    return text(chance.choice(PATHS))
+def path(rng: random.Random) -> bytes:
+    return text(rng.choice(PATHS))
 
 
-def data(chance: random.Random) -> bytes:
-    return buffer(chance.randbytes(chance.choice((0, 1, 30))))
+def data(rng: random.Random) -> bytes:
+    return buffer(rng.randbytes(rng.choice((0, 1, 30))))
 
 
-def scheme(chance: random.Random) -> bytes:
-    return text(chance.choice(("digest", "digest", "ip", "world", "sasl", "")))
+def scheme(rng: random.Random) -> bytes:
+    return text(rng.choice(("digest", "digest", "ip", "world", "sasl", "")))
 
 
-def nothing(chance: random.Random) -> bytes:
+def nothing(rng: random.Random) -> bytes:
     return struct.pack(">i", -1)
 
 
-def flag(chance: random.Random) -> bytes:
-    return bytes((chance.choice((0, 1, 2, 255)),))
+def flag(rng: random.Random) -> bytes:
+    return bytes((rng.choice((0, 1, 2, 255)),))
 
 
-def acl(chance: random.Random) -> bytes:
-    return OPEN_ACL if chance.random() < 0.7 else struct.pack(">ii", 1, 31) + path(chance) + path(chance)
+def acl(rng: random.Random) -> bytes:
+    return OPEN_ACL if rng.random() < 0.7 else struct.pack(">ii", 1, 31) + path(rng) + path(rng)
 
 
-def paths(chance: random.Random) -> bytes:
-    return struct.pack(">i", 2) + path(chance) + path(chance)
+def paths(rng: random.Random) -> bytes:
+    return struct.pack(">i", 2) + path(rng) + path(rng)
 
 
-def multi(chance: random.Random) -> bytes:
+def multi(rng: random.Random) -> bytes:
     parts = b""
-    for _ in range(chance.randrange(4)):
-        op = chance.choice((1, 2, 4, 5, 8, 13, 15, 19, 21, chance.choice(OPS)))
-        parts += struct.pack(">i?i", op, False, -1) + body(op, chance)
+    for _ in range(rng.randrange(4)):
+        op = rng.choice((1, 2, 4, 5, 8, 13, 15, 19, 21, rng.choice(OPS)))
+        parts += struct.pack(">i?i", op, False, -1) + body(op, rng)
     return parts + struct.pack(">i?i", -1, True, -1)
 
 
@@ -193,41 +193,41 @@ BODIES: dict[int, tuple[Field, ...]] = {
 }
 
 
-def body(op: int, chance: random.Random) -> bytes:
+def body(op: int, rng: random.Random) -> bytes:
     fields = BODIES.get(op, (nothing,))
-    return b"".join((nothing if chance.random() < 0.05 else field)(chance) for field in fields)
+    return b"".join((nothing if rng.random() < 0.05 else field)(rng) for field in fields)
 
 
-def mutated(frame: bytes, chance: random.Random) -> bytes:
+def mutated(frame: bytes, rng: random.Random) -> bytes:
     """Return ``frame``, possibly with a byte changed or a slice removed or duplicated, and rarely with a
     wrong length.
     """
     payload = bytearray(frame[4:])
-    if payload and chance.random() < 0.4:
-        at = chance.randrange(len(payload))
-        kind = chance.randrange(4)
+    if payload and rng.random() < 0.4:
+        at = rng.randrange(len(payload))
+        kind = rng.randrange(4)
         if kind == 0:
-            payload[at] = chance.randrange(256)
+            payload[at] = rng.randrange(256)
         elif kind == 1:
-            del payload[at : at + chance.randrange(1, 9)]
+            del payload[at : at + rng.randrange(1, 9)]
         elif kind == 2:
             payload[at:at] = payload[max(0, at - 8) : at]
         else:
-            payload[at : at + 4] = integer(chance)
-    size = len(payload) if chance.random() < 0.97 else chance.choice(EDGES)
+            payload[at : at + 4] = integer(rng)
+    size = len(payload) if rng.random() < 0.97 else rng.choice(EDGES)
     return struct.pack(">i", size) + bytes(payload)
 
 
-def conversation(chance: random.Random) -> bytes:
+def conversation(rng: random.Random) -> bytes:
     """Generate a mostly valid handshake, followed by requests with mostly known opcodes."""
-    timeout_ms = chance.choice((0, 5000, *EDGES))
-    session = chance.choice((*[0] * 20, 1, -1, chance.getrandbits(62)))
-    start = connect_frame(timeout_ms, session, seen=chance.choice((*[0] * 20, -1, 2**62)))
-    frames = [start if chance.random() < 0.9 else mutated(start, chance)]
-    for xid in range(chance.randrange(12)):
-        op = chance.choice(tuple(BODIES)) if chance.random() < 0.9 else chance.choice(OPS)
-        frames.append(mutated(request(chance.choice((xid, xid, *EDGES)), op, body(op, chance)), chance))
-    if chance.random() < 0.3:
+    timeout_ms = rng.choice((0, 5000, *EDGES))
+    session = rng.choice((*[0] * 20, 1, -1, rng.getrandbits(62)))
+    start = connect_frame(timeout_ms, session, seen=rng.choice((*[0] * 20, -1, 2**62)))
+    frames = [start if rng.random() < 0.9 else mutated(start, rng)]
+    for xid in range(rng.randrange(12)):
+        op = rng.choice(tuple(BODIES)) if rng.random() < 0.9 else rng.choice(OPS)
+        frames.append(mutated(request(rng.choice((xid, xid, *EDGES)), op, body(op, rng)), rng))
+    if rng.random() < 0.3:
         frames.append(CLOSE)
     return b"".join(frames)
 
@@ -243,25 +243,25 @@ async def test_standalone_survives_mutated_traffic(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(2))
 async def test_ensemble_survives_mutated_traffic(seed: int) -> None:
     """The leader must cope with every request that a follower accepts and forwards."""
-    async with quorum(connections_per_ip_max=0) as around:
-        roles = {sid: around.times(sid, StateChanged) for sid in around.peers}
-        await talk(around.peers[around.followers[0]], seed, 60)
-        await talk(around.peers[around.leader], seed + 100, 30)
-        assert {sid: around.times(sid, StateChanged) for sid in around.peers} == roles, "nobody gave up its role"
+    async with quorum(connections_per_ip_max=0) as ensemble:
+        roles = {sid: ensemble.times(sid, StateChanged) for sid in ensemble.peers}
+        await talk(ensemble.peers[ensemble.followers[0]], seed, 60)
+        await talk(ensemble.peers[ensemble.leader], seed + 100, 30)
+        assert {sid: ensemble.times(sid, StateChanged) for sid in ensemble.peers} == roles, "nobody gave up its role"
 
 
 async def talk(server: Server, seed: int, conversations: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     healthy = await server.client()
     for number in range(conversations):
         client = await server.stranger()
-        stream = conversation(chance)
-        cut = chance.randrange(len(stream))
+        stream = conversation(rng)
+        cut = rng.randrange(len(stream))
         await client.send(stream[:cut])
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             await trio.testing.wait_all_tasks_blocked()
         await client.send(stream[cut:])
-        if chance.random() < 0.9:
+        if rng.random() < 0.9:
             await client.send(PING)
             with trio.move_on_after(0.02):
                 # A frame that is announced longer than it is swallows the ping.
@@ -281,13 +281,11 @@ async def talk(server: Server, seed: int, conversations: int) -> None:
 @pytest.mark.parametrize("seed", range(2))
 async def test_random_frames_after_handshake(seed: int) -> None:
     """The frames have a plausible opcode followed by a random payload."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     async with running(connections_per_ip_max=0) as server:
         for _ in range(150):
             client = await server.client()
-            frames = [
-                request(xid, chance.choice(OPS), chance.randbytes(chance.choice((0, 3, 8, 40)))) for xid in range(8)
-            ]
+            frames = [request(xid, rng.choice(OPS), rng.randbytes(rng.choice((0, 3, 8, 40)))) for xid in range(8)]
             await client.send(b"".join(frames))
             await trio.testing.wait_all_tasks_blocked()
             await client.stream.aclose()

@@ -318,13 +318,13 @@ async def test_connection_limits_span_all_ports(limit: str) -> None:
 
 @pytest.mark.realtime
 async def test_connection_resets_leak_nothing() -> None:
-    chance = random.Random(5)
+    rng = random.Random(5)
     conversation = connect_frame() + b"".join(create(i, f"/r{i}") for i in range(20)) + exists(30) * 10
     async with running(connections_per_ip_max=0) as server:
         for _ in range(100):
             client = await server.stranger()
-            await client.send(conversation[: chance.randrange(len(conversation))])
-            if chance.random() < 0.5:
+            await client.send(conversation[: rng.randrange(len(conversation))])
+            if rng.random() < 0.5:
                 await trio.testing.wait_all_tasks_blocked()
             client.stream.setsockopt(1, 13, struct.pack("ii", 1, 0))  # SO_LINGER 0: RST
             await client.stream.aclose()
@@ -489,9 +489,9 @@ async def test_identities_per_connection_are_limited() -> None:
     """Every write carries the client's identities to the leader, so their number must be bounded."""
     async with running() as server:
         client = await server.client()
-        chance = random.Random(2)
+        rng = random.Random(2)
         await client.send(
-            b"".join(request(-4, 100, bytes(4) + text("digest") + text(f"u{chance.random()}:p")) for _ in range(5000))
+            b"".join(request(-4, 100, bytes(4) + text("digest") + text(f"u{rng.random()}:p")) for _ in range(5000))
         )
         replies = await client.replies()
         assert replies[:99] == [(-4, 0)] * 99
@@ -532,9 +532,9 @@ async def test_expensive_reads_do_not_starve_other_clients() -> None:
 @pytest.mark.slow
 async def test_flood_of_large_writes_keeps_ensemble_stable() -> None:
     """A client sends 50 MB without waiting for replies; no peer loses its role or its link."""
-    async with quorum() as around:
-        before = {sid: around.times(sid, StateChanged) for sid in around.peers}
-        hostile, other = [await around.peers[sid].client() for sid in (around.leader, around.followers[0])]
+    async with quorum() as ensemble:
+        before = {sid: ensemble.times(sid, StateChanged) for sid in ensemble.peers}
+        hostile, other = [await ensemble.peers[sid].client() for sid in (ensemble.leader, ensemble.followers[0])]
         await hostile.send(create(0, "/big"))
         assert await hostile.reply() == (0, 0)
         async with trio.open_nursery() as nursery:
@@ -542,5 +542,5 @@ async def test_flood_of_large_writes_keeps_ensemble_stable() -> None:
             for _ in range(5):
                 await other.assert_alive()
             assert [await hostile.reply() for _ in range(100)] == [(xid, 0) for xid in range(100)]
-        assert {sid: around.times(sid, StateChanged) for sid in around.peers} == before
-        assert [event for sid in around.peers for event in around.events(sid, LearnerLeft)] == []
+        assert {sid: ensemble.times(sid, StateChanged) for sid in ensemble.peers} == before
+        assert [event for sid in ensemble.peers for event in ensemble.events(sid, LearnerLeft)] == []

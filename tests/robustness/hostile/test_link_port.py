@@ -88,8 +88,8 @@ async def net(**limits: int) -> AsyncIterator[Net]:
 
 
 async def test_large_replies_are_split_into_chunks() -> None:
-    async with net() as around:
-        client = await around.client()
+    async with net() as network:
+        client = await network.client()
         await client.link.send(create(1, "/big"))
         await client.link.send(set_data(2, "/big", bytes(CHUNK - 100)))
         await client.link.send(b"".join(get_data(xid, "/big") for xid in range(3, 8)))
@@ -97,8 +97,8 @@ async def test_large_replies_are_split_into_chunks() -> None:
 
 
 async def test_slow_reader_receives_all_replies() -> None:
-    async with net(client_outbox_bytes_max=1 << 20) as around:
-        client, other = await around.client(), await around.client()
+    async with net(client_outbox_bytes_max=1 << 20) as network:
+        client, other = await network.client(), await network.client()
         await client.link.send(create(1, "/big"))
         await client.link.send(set_data(2, "/big", bytes(500_000)))
         await client.link.send(b"".join(get_data(xid, "/big") for xid in range(3, 60)))
@@ -108,8 +108,8 @@ async def test_slow_reader_receives_all_replies() -> None:
         assert [await client.reply() for _ in range(59)] == [(xid, 0) for xid in range(1, 60)]
 
 
-async def deaf_watcher(around: Net, writer: LinkPeer) -> LinkPeer:
-    deaf = await around.client()
+async def deaf_watcher(network: Net, writer: LinkPeer) -> LinkPeer:
+    deaf = await network.client()
     await writer.link.send(create(1, "/noisy"))
     assert await writer.reply() == (1, 0)
     await deaf.link.send(request(1, 106, text("/noisy") + struct.pack(">i", 1)))
@@ -117,7 +117,7 @@ async def deaf_watcher(around: Net, writer: LinkPeer) -> LinkPeer:
     return deaf
 
 
-async def make_noise(around: Net, writer: LinkPeer, rounds: int) -> None:
+async def make_noise(network: Net, writer: LinkPeer, rounds: int) -> None:
     """Trigger watch events of 4 KB for every watcher of /noisy."""
     path = "/noisy/" + "x" * 4000
     delete = request(3, 2, text(path) + struct.pack(">i", -1))
@@ -129,30 +129,30 @@ async def make_noise(around: Net, writer: LinkPeer, rounds: int) -> None:
 @pytest.mark.slow
 @pytest.mark.realtime
 async def test_client_not_reading_watch_events_is_disconnected() -> None:
-    async with net(client_outbox_bytes_max=1 << 20, client_outbox_bytes_cut=4 << 20) as around:
-        writer = await around.client()
-        deaf = await deaf_watcher(around, writer)
-        await make_noise(around, writer, 1500)  # 12 MB of events
+    async with net(client_outbox_bytes_max=1 << 20, client_outbox_bytes_cut=4 << 20) as network:
+        writer = await network.client()
+        deaf = await deaf_watcher(network, writer)
+        await make_noise(network, writer, 1500)  # 12 MB of events
         while await deaf.frame() is not None:
             pass
-        assert around.server.reasons() == ["does not read its replies"]
+        assert network.server.reasons() == ["does not read its replies"]
 
 
 @pytest.mark.slow
 async def test_session_expiry_closes_blocked_connection(autojump_clock: MockClock) -> None:
     """The last replies cannot be sent, which must not keep the link open forever."""
-    async with net() as around:
-        writer = await around.client()
-        deaf = await deaf_watcher(around, writer)
-        await make_noise(around, writer, 400)
+    async with net() as network:
+        writer = await network.client()
+        deaf = await deaf_watcher(network, writer)
+        await make_noise(network, writer, 400)
         await trio.sleep(20)  # the sessions expire
         with pytest.raises(LinkClosed):
             await deaf.link.send(exists(2))
 
 
 async def test_connection_without_session_times_out(autojump_clock: MockClock) -> None:
-    async with net() as around:
-        silent, dripping = await around.stranger(), await around.stranger()
+    async with net() as network:
+        silent, dripping = await network.stranger(), await network.stranger()
         began = trio.current_time()
         closed = False
         for byte in connect_frame():
@@ -168,14 +168,14 @@ async def test_connection_without_session_times_out(autojump_clock: MockClock) -
 
 
 async def test_total_connection_limit() -> None:
-    async with net(connections_max=2) as around:
-        clients = [await around.client() for _ in range(2)]
-        late = await around.stranger()
+    async with net(connections_max=2) as network:
+        clients = [await network.client() for _ in range(2)]
+        late = await network.stranger()
         assert await late.frame() is None
-        assert [reason[:20] for reason in around.server.reasons()] == ["too many connections"]
+        assert [reason[:20] for reason in network.server.reasons()] == ["too many connections"]
         await clients[0].link.aclose()
         await trio.testing.wait_all_tasks_blocked()
-        await around.client()
+        await network.client()
 
 
 @pytest.mark.realtime

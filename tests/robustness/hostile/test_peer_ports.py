@@ -53,9 +53,9 @@ def introduction(sid: int = STRANGER, *, kind: int = PacketType.FOLLOWERINFO, ep
     return one(kind, epoch << 32, LearnerInfo(sid, 0x10000, 0).encode())
 
 
-async def join(around: Quorum, sid: int = STRANGER, *, kind: int = PacketType.FOLLOWERINFO, zxid: int = 0) -> Link:
+async def join(ensemble: Quorum, sid: int = STRANGER, *, kind: int = PacketType.FOLLOWERINFO, zxid: int = 0) -> Link:
     """Connect as a learner, synchronize and acknowledge NEWLEADER; return the link."""
-    link = await around.dial("quorum", around.leader)
+    link = await ensemble.dial("quorum", ensemble.leader)
     await link.send(introduction(sid, kind=kind))
     [info] = decode_packets(await link.receive())
     await link.send(one(PacketType.ACKEPOCH, zxid, encode_ack_epoch(0)))
@@ -83,22 +83,22 @@ async def until_closed(link: Link) -> None:
                 return
 
 
-async def write(around: Quorum, path: str = "/written") -> None:
+async def write(ensemble: Quorum, path: str = "/written") -> None:
     """Check that a write through a follower is committed and visible on the leader."""
-    client = await around.peers[around.followers[0]].client()
+    client = await ensemble.peers[ensemble.followers[0]].client()
     await client.send(create(1, path))
     assert await client.reply() == (1, 0)
-    reader = await around.peers[around.leader].client()
+    reader = await ensemble.peers[ensemble.leader].client()
     await reader.send(exists(1, path))
     assert await reader.reply() == (1, 0)
 
 
-def changes(around: Quorum) -> dict[int, int]:
-    return {sid: around.times(sid, StateChanged) for sid in around.peers}
+def changes(ensemble: Quorum) -> dict[int, int]:
+    return {sid: ensemble.times(sid, StateChanged) for sid in ensemble.peers}
 
 
-def lost(around: Quorum, sids: tuple[int, ...] = (1, 2, 3)) -> list[Event]:
-    return [event for event in around.events(around.leader, LearnerLeft) if event.learner in sids]
+def lost(ensemble: Quorum, sids: tuple[int, ...] = (1, 2, 3)) -> list[Event]:
+    return [event for event in ensemble.events(ensemble.leader, LearnerLeft) if event.learner in sids]
 
 
 FIRST_FRAMES = {
@@ -120,30 +120,30 @@ FIRST_FRAMES = {
 @pytest.mark.parametrize("name", FIRST_FRAMES)
 @pytest.mark.slow
 async def test_invalid_first_frame_closes_link(name: str) -> None:
-    async with quorum() as around:
-        before = changes(around)
-        link = await around.dial("quorum", around.leader)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        link = await ensemble.dial("quorum", ensemble.leader)
         await link.send(FIRST_FRAMES[name])
         await until_closed(link)
-        assert [event.kind for event in around.events(around.leader, LinkRefused)] == ["quorum"]
-        await write(around)
-        assert changes(around) == before
+        assert [event.kind for event in ensemble.events(ensemble.leader, LinkRefused)] == ["quorum"]
+        await write(ensemble)
+        assert changes(ensemble) == before
 
 
 async def test_oversized_frame_closes_link() -> None:
-    async with quorum(peer_frame_bytes_max=1 << 20) as around:
-        link = await around.dial("quorum", around.leader)
+    async with quorum(peer_frame_bytes_max=1 << 20) as ensemble:
+        link = await ensemble.dial("quorum", ensemble.leader)
         await link.send(bytes((1 << 20) + 1))
         await until_closed(link)
-        await write(around)
+        await write(ensemble)
 
 
 async def test_learner_with_leader_id_is_rejected() -> None:
-    async with quorum() as around:
-        link = await around.dial("quorum", around.leader)
-        await link.send(introduction(around.leader))
+    async with quorum() as ensemble:
+        link = await ensemble.dial("quorum", ensemble.leader)
+        await link.send(introduction(ensemble.leader))
         await until_closed(link)
-        await write(around)
+        await write(ensemble)
 
 
 @pytest.mark.parametrize("sid", [STRANGER, -1, 2**63 - 1, -(2**63)])
@@ -151,37 +151,37 @@ async def test_learner_with_leader_id_is_rejected() -> None:
 @pytest.mark.slow
 async def test_unlisted_learner_is_synced_without_affecting_quorum(sid: int, kind: int) -> None:
     """ZooKeeper accepts peers that are to be added to the configuration later."""
-    async with quorum() as around:
-        before = changes(around)
-        link = await join(around, sid, kind=kind)
-        await write(around)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        link = await join(ensemble, sid, kind=kind)
+        await write(ensemble)
         await link.aclose()
-        await write(around, "/more")
-        assert changes(around) == before
+        await write(ensemble, "/more")
+        assert changes(ensemble) == before
 
 
 @pytest.mark.parametrize("epoch", [0, 1, 2**31 - 2, 2**31 - 1, -1, -(2**31)])
 async def test_learner_with_higher_epoch_does_not_unseat_leader(epoch: int) -> None:
     """Once the epoch is established, claiming a higher one does not make the leader step down."""
-    async with quorum() as around:
-        before = changes(around)
-        link = await around.dial("quorum", around.leader)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        link = await ensemble.dial("quorum", ensemble.leader)
         await link.send(introduction(epoch=epoch))
         await link.send(one(PacketType.ACKEPOCH, 2**62, struct.pack(">i", 2**31 - 1)))
         await trio.testing.wait_all_tasks_blocked(0.02)
-        await write(around)
-        assert changes(around) == before
+        await write(ensemble)
+        assert changes(ensemble) == before
 
 
 @pytest.mark.parametrize("zxid", [0, 1, -1, 2**32, 2**62, 2**63 - 1, -(2**63)])
 async def test_learner_with_arbitrary_zxid_does_not_disrupt_ensemble(zxid: int) -> None:
-    async with quorum() as around:
-        before = changes(around)
-        await write(around)
-        link = await join(around, zxid=zxid)
-        await write(around, "/more")
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        await write(ensemble)
+        link = await join(ensemble, zxid=zxid)
+        await write(ensemble, "/more")
         await link.aclose()
-        assert changes(around) == before
+        assert changes(ensemble) == before
 
 
 LEADERS = (2, 4, 8, 9, 10, 12, 13, 14, 15)
@@ -214,107 +214,107 @@ LATER_FRAMES = {
 @pytest.mark.parametrize("name", LATER_FRAMES)
 @pytest.mark.slow
 async def test_learner_protocol_violation_does_not_disrupt_ensemble(name: str) -> None:
-    async with quorum() as around:
-        before = changes(around)
-        link = await join(around)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        link = await join(ensemble)
         await link.send(LATER_FRAMES[name])
         await trio.testing.wait_all_tasks_blocked(0.01)
-        await write(around)
+        await write(ensemble)
         if name == "negative timeouts":
             with trio.fail_after(10):
-                while -4 not in [event.session for event in around.events(around.leader, SessionExpired)]:
+                while -4 not in [event.session for event in ensemble.events(ensemble.leader, SessionExpired)]:
                     await trio.sleep(0.01)
-            await write(around, "/more")
-        assert changes(around) == before
-        assert lost(around) == []
+            await write(ensemble, "/more")
+        assert changes(ensemble) == before
+        assert lost(ensemble) == []
         await link.aclose()
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_learner_packets_do_not_disrupt_ensemble(seed: int) -> None:
     """Packets have known types and arbitrary bodies; requests use every opcode, also for other clients' sessions."""
-    chance = random.Random(seed)
-    async with quorum() as around:
-        before = changes(around)
-        client = await around.peers[around.leader].client()
+    rng = random.Random(seed)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        client = await ensemble.peers[ensemble.leader].client()
         for _ in range(10):
-            link = await join(around)
+            link = await join(ensemble)
             for _ in range(20):
-                session = chance.choice((0, 1, -1, client.session, chance.getrandbits(62)))
-                op = chance.choice((*range(-12, 24), 100, 101))
-                body = chance.randbytes(chance.choice((0, 4, 20, 60)))
+                session = rng.choice((0, 1, -1, client.session, rng.getrandbits(62)))
+                op = rng.choice((*range(-12, 24), 100, 101))
+                body = rng.randbytes(rng.choice((0, 4, 20, 60)))
                 packets = [
-                    QuorumPacket(PacketType.REQUEST, -1, encode_request(session, chance.randrange(5), op, body)),
-                    QuorumPacket(chance.randrange(-1, 21), chance.getrandbits(63), body),
-                    QuorumPacket(PacketType.PING, 0, encode_touched([(session, chance.getrandbits(31))])),
-                    QuorumPacket(PacketType.REVALIDATE, 0, encode_revalidate(session, chance.getrandbits(31))),
+                    QuorumPacket(PacketType.REQUEST, -1, encode_request(session, rng.randrange(5), op, body)),
+                    QuorumPacket(rng.randrange(-1, 21), rng.getrandbits(63), body),
+                    QuorumPacket(PacketType.PING, 0, encode_touched([(session, rng.getrandbits(31))])),
+                    QuorumPacket(PacketType.REVALIDATE, 0, encode_revalidate(session, rng.getrandbits(31))),
                 ]
                 try:
-                    await link.send(encode_packets([chance.choice(packets)]))
+                    await link.send(encode_packets([rng.choice(packets)]))
                 except LinkClosed:
                     break
             await trio.testing.wait_all_tasks_blocked()
             await link.aclose()
-        await write(around)
-        assert changes(around) == before
-        assert lost(around) == []
+        await write(ensemble)
+        assert changes(ensemble) == before
+        assert lost(ensemble) == []
 
 
 async def test_impersonated_follower_reconnects() -> None:
     """Links are not authenticated: the newest link replaces the follower's, and the real follower reconnects."""
-    async with quorum() as around:
-        victim = around.followers[0]
-        link = await join(around, victim)
+    async with quorum() as ensemble:
+        victim = ensemble.followers[0]
+        link = await join(ensemble, victim)
         await until_closed(link)
         with trio.fail_after(10):
-            while around.times(victim, Established) < 2 or not around.all_serve():
+            while ensemble.times(victim, Established) < 2 or not ensemble.all_serve():
                 await trio.sleep(0.01)
-        await write(around)
+        await write(ensemble)
 
 
 async def test_replayed_handshake_does_not_disrupt_ensemble() -> None:
     """Another connection replays the bytes of a follower's handshake."""
-    async with quorum() as around:
-        before = changes(around)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
         replay = [introduction(), one(PacketType.ACKEPOCH, 0, encode_ack_epoch(0)), one(PacketType.ACK, 1 << 32)]
         for _ in range(20):
-            link = await around.dial("quorum", around.leader)
+            link = await ensemble.dial("quorum", ensemble.leader)
             for frame in replay:
                 await link.send(frame)
             await trio.testing.wait_all_tasks_blocked()
             await link.aclose()
-        await write(around)
-        assert changes(around) == before
+        await write(ensemble)
+        assert changes(ensemble) == before
 
 
 async def test_only_stalled_learner_is_dropped() -> None:
     limit = 4 << 20
-    async with quorum(learner_queue_bytes_max=limit) as around:
-        before = changes(around)
-        deaf = await join(around)
-        client = await around.peers[around.leader].client()
+    async with quorum(learner_queue_bytes_max=limit) as ensemble:
+        before = changes(ensemble)
+        deaf = await join(ensemble)
+        client = await ensemble.peers[ensemble.leader].client()
         await client.send(create(0, "/big"))
         assert await client.reply() == (0, 0)
         for number in range(10):
             await client.send(set_data(number, "/big", bytes(900_000)))
             assert await client.reply() == (number, 0)
-        [left] = around.events(around.leader, LearnerLeft)
+        [left] = ensemble.events(ensemble.leader, LearnerLeft)
         assert left.learner == STRANGER
         await until_closed(deaf)
-        await write(around)
-        assert changes(around) == before
+        await write(ensemble)
+        assert changes(ensemble) == before
 
 
 @pytest.mark.slow
 async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discarded(monkeypatch) -> None:
     limit, handlers, joined = 4 << 20, {}, LearnerPort.joined
     monkeypatch.setattr(LearnerPort, "joined", lambda port, it: joined(port, handlers.setdefault(it.sid, it) and it))
-    async with quorum(learner_queue_bytes_max=limit) as around:
-        client = await around.peers[around.leader].client()
+    async with quorum(learner_queue_bytes_max=limit) as ensemble:
+        client = await ensemble.peers[ensemble.leader].client()
         for number in range(4):
             await client.send(create(0, f"/big{number}") + set_data(1, f"/big{number}", bytes(900_000)))
             assert [await client.reply(), await client.reply()] == [(0, 0), (1, 0)]
-        deaf = await around.dial("quorum", around.leader)
+        deaf = await ensemble.dial("quorum", ensemble.leader)
         await deaf.send(introduction())
         await deaf.receive()
         await deaf.send(one(PacketType.ACKEPOCH, 2**62, encode_ack_epoch(0)))
@@ -328,24 +328,24 @@ async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discar
         assert (outbox.used_fraction, len(outbox)) == (math.inf, 0)
         await deaf.aclose()
         await trio.testing.wait_all_tasks_blocked(0.01)
-        [left] = around.events(around.leader, LearnerLeft)
+        [left] = ensemble.events(ensemble.leader, LearnerLeft)
         assert left.learner == STRANGER
 
 
 async def test_idle_connections_do_not_block_learner() -> None:
-    async with quorum(handshake_links_max=8) as around:
-        callers = [await around.dial("quorum", around.leader) for _ in range(30)]
+    async with quorum(handshake_links_max=8) as ensemble:
+        callers = [await ensemble.dial("quorum", ensemble.leader) for _ in range(30)]
         await trio.testing.wait_all_tasks_blocked()
-        link = await join(around)
+        link = await join(ensemble)
         await link.aclose()
-        await write(around)
+        await write(ensemble)
         for caller in callers:
             await caller.aclose()
 
 
 async def test_idle_connection_hits_handshake_timeout() -> None:
-    async with quorum(handshake_timeout_ms=300) as around:
-        link = await around.dial("quorum", around.leader)
+    async with quorum(handshake_timeout_ms=300) as ensemble:
+        link = await ensemble.dial("quorum", ensemble.leader)
         began = trio.current_time()
         await until_closed(link)
         assert 0.2 < trio.current_time() - began < 2
@@ -355,9 +355,9 @@ async def test_idle_connection_hits_handshake_timeout() -> None:
 # Strangers at the election ports: votes nobody cast, callers who say nothing, frames of no sense.
 
 
-async def call(around: Quorum, to: int, sid: int | None) -> Link:
+async def call(ensemble: Quorum, to: int, sid: int | None) -> Link:
     """Open a link to the election port of ``to``, claiming to be peer ``sid``."""
-    link = await around.dial("election", to, frame_bytes_max=512 << 10)
+    link = await ensemble.dial("election", to, frame_bytes_max=512 << 10)
     if sid is not None:
         await link.send(encode_hello(Hello(sid=sid, address="memory://mallory")))
     return link
@@ -373,67 +373,67 @@ async def send(link: Link, *frames: bytes) -> None:
 
 
 async def test_invalid_election_hello_closes_link() -> None:
-    chance = random.Random(4)
-    frames = [b"", b"\xc1", b"GET / HTTP/1.1\r\n\r\n", b"\x91" * 2000, bytes(3000), chance.randbytes(100)]
+    rng = random.Random(4)
+    frames = [b"", b"\xc1", b"GET / HTTP/1.1\r\n\r\n", b"\x91" * 2000, bytes(3000), rng.randbytes(100)]
     frames += [encode_hello(Hello(sid=sid, address="x")) for sid in (0, 77, -1, 2**63 - 1)]
     frames += [encode_hello(Hello(sid=1, address="x", protocol=2)), encode_hello(Hello(sid=1, address="x" * 3000))]
-    async with quorum() as around:
-        before = changes(around)
-        for sid, frame in product(around.peers, frames):
-            link = await around.dial("election", sid, frame_bytes_max=512 << 10)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        for sid, frame in product(ensemble.peers, frames):
+            link = await ensemble.dial("election", sid, frame_bytes_max=512 << 10)
             await send(link, frame)
             with trio.fail_after(10), pytest.raises(LinkClosed):
                 await link.receive()
-        assert all(around.times(sid, LinkRefused) == len(frames) for sid in around.peers)
-        await write(around, "/written")
-        assert changes(around) == before
+        assert all(ensemble.times(sid, LinkRefused) == len(frames) for sid in ensemble.peers)
+        await write(ensemble, "/written")
+        assert changes(ensemble) == before
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_forged_votes_do_not_unseat_leader(seed: int) -> None:
     """Votes are forged for every sender, state and candidate, with any round, epoch and zxid, and mixed with noise."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     edges = (0, 1, 2, 2**31, 2**62, 2**63 - 1, -1, -(2**63))
-    async with quorum() as around:
-        before = changes(around)
-        for to, sid in product(around.peers, (1, 2, 3)):
-            link = await call(around, to, sid)
+    async with quorum() as ensemble:
+        before = changes(ensemble)
+        for to, sid in product(ensemble.peers, (1, 2, 3)):
+            link = await call(ensemble, to, sid)
             for _ in range(30):
                 note = Notification(
-                    state=chance.choice(list(PeerState)),
-                    leader=chance.choice((1, 2, 3, 77, -1)),
-                    zxid=chance.choice(edges),
-                    round=chance.choice(edges),
-                    peer_epoch=chance.choice(edges),
-                    version=chance.choice((0, 1, 2, 99)),
-                    config=chance.choice((None, "", "version=ffffffffffffffff", "server.1=x\nversion=zz", "\0")),
+                    state=rng.choice(list(PeerState)),
+                    leader=rng.choice((1, 2, 3, 77, -1)),
+                    zxid=rng.choice(edges),
+                    round=rng.choice(edges),
+                    peer_epoch=rng.choice(edges),
+                    version=rng.choice((0, 1, 2, 99)),
+                    config=rng.choice((None, "", "version=ffffffffffffffff", "server.1=x\nversion=zz", "\0")),
                 )
-                await send(link, encode_notification(note), chance.randbytes(20))
+                await send(link, encode_notification(note), rng.randbytes(20))
             await trio.testing.wait_all_tasks_blocked()
             await link.aclose()
-        await write(around, "/written")
-        assert changes(around) == before
-        assert sum(around.times(sid, FrameDropped) for sid in around.peers) > 50
+        await write(ensemble, "/written")
+        assert changes(ensemble) == before
+        assert sum(ensemble.times(sid, FrameDropped) for sid in ensemble.peers) > 50
 
 
 async def test_election_succeeds_under_idle_connection_flood() -> None:
     """Every port gets more idle connections than it admits, and votes for a peer that does not exist."""
-    async with quorum(handshake_links_max=8) as around:
-        strangers = [await call(around, to, None) for to in around.peers for _ in range(30)]
+    async with quorum(handshake_links_max=8) as ensemble:
+        strangers = [await call(ensemble, to, None) for to in ensemble.peers for _ in range(30)]
         await trio.testing.wait_all_tasks_blocked()
-        await around.end(around.leader)
-        for to in around.peers:
-            link = await call(around, to, 2)
+        await ensemble.end(ensemble.leader)
+        for to in ensemble.peers:
+            link = await call(ensemble, to, 2)
             await send(link, encode_notification(Notification(PeerState.LOOKING, 77, 2**62, 2**40, 2**31)))
             strangers.append(link)
         with trio.fail_after(20):
-            while sorted(around.role(sid) for sid in around.peers) != ["following", "leading"]:
-                strangers += [await call(around, to, None) for to in around.peers]
+            while sorted(ensemble.role(sid) for sid in ensemble.peers) != ["following", "leading"]:
+                strangers += [await call(ensemble, to, None) for to in ensemble.peers]
                 await trio.sleep(0.01)
-        assert all(around.times(sid, Elected) >= 2 for sid in around.peers)
+        assert all(ensemble.times(sid, Elected) >= 2 for sid in ensemble.peers)
         with trio.fail_after(20):
-            while not around.all_serve():
+            while not ensemble.all_serve():
                 await trio.sleep(0.01)
-        await write(around, "/written")
+        await write(ensemble, "/written")
         for link in strangers:
             await link.aclose()

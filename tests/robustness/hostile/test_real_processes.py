@@ -161,22 +161,22 @@ def test_partial_frames_use_bounded_memory(ensemble: Ensemble, attack: Attack) -
 
 
 def test_peers_survive_garbage_on_every_port(ensemble: Ensemble, attack: Attack) -> None:
-    chance = random.Random(6)
+    rng = random.Random(6)
     greetings = [b"GET / HTTP/1.0\r\n\r\n", bytes.fromhex("16030100c8010000c40303"), b"\xff" * 300, bytes(300)]
     for port in all_ports(ensemble):
         for _ in range(60):
-            data = chance.choice([*greetings, chance.randbytes(chance.randrange(1, 3000))])
+            data = rng.choice([*greetings, rng.randbytes(rng.randrange(1, 3000))])
             attack.connect(port, data)
-        attack.close(reset=chance.random() < 0.5)
+        attack.close(reset=rng.random() < 0.5)
     attack.assert_prompt()
 
 
 def test_peers_survive_resets_on_every_port(ensemble: Ensemble, attack: Attack) -> None:
     conversation = connect_frame() + create(1, "/never") + exists(2) * 100
-    chance = random.Random(7)
+    rng = random.Random(7)
     for port in all_ports(ensemble):
         for _ in range(100):
-            attack.connect(port, conversation[: chance.randrange(len(conversation))])
+            attack.connect(port, conversation[: rng.randrange(len(conversation))])
             attack.close(reset=True)
     attack.assert_prompt()
 

@@ -28,7 +28,7 @@ async def replayed(files: Mapping[str, bytes | bytearray], zxid: int) -> DataTre
     return tree
 
 
-def told(tree: DataTree) -> dict[str, Any]:
+def tree_state(tree: DataTree) -> dict[str, Any]:
     """Return the tree's content without the config znode, which is only in the log after a reconfiguration."""
     found = content(tree)
     for nodes in (found["nodes"], found["stored"]):

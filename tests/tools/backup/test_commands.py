@@ -14,7 +14,7 @@ from tests.kit.certificates import peer_tls
 from tests.kit.command_line import run
 from tests.storage.kit import expected_tree, image, load, seen_tree
 from tests.tools.backup.directories import lay_out, listing, loaded
-from tests.tools.backup.kit import told
+from tests.tools.backup.kit import tree_state
 from trioquorum import Server
 from trioquorum.config import load_peers_toml
 from trioquorum.errors import CorruptSnapshot, StorageError
@@ -64,7 +64,7 @@ def test_restored_directory_matches_backup(name: str, tmp_path: Path) -> None:
     expected = expected_tree(name)
     for peer in peers:
         tree = loaded(peer)
-        assert told(tree) == told(original)
+        assert tree_state(tree) == tree_state(original)
         seen = seen_tree(tree)
         assert seen[CONFIG]["data"] == b""
         del seen[CONFIG], expected[CONFIG]
@@ -85,7 +85,7 @@ async def test_server_loads_restored_directory(source: Path, tmp_path: Path) -> 
     epochs = await Epochs.load(disk, db.last_zxid)
     assert (epochs.accepted, epochs.current) == (7, 1)
     assert db.digests.mismatches == 0
-    assert told(db.tree) == told(tree)
+    assert tree_state(db.tree) == tree_state(tree)
 
 
 def test_non_empty_target_is_not_overwritten(source: Path, tmp_path: Path) -> None:
@@ -270,7 +270,7 @@ def test_import_reports_recoverable_damage(tmp_path: Path) -> None:
         assert said in "\n".join(report["notes"])
         code, _, _ = run("import", folder, "--to", tmp_path / f"{name}-new")
         assert code == 0
-        assert told(loaded(tmp_path / f"{name}-new")) == told(loaded(folder))
+        assert tree_state(loaded(tmp_path / f"{name}-new")) == tree_state(loaded(folder))
 
 
 def test_import_rejects_digest_mismatch_until_the_wrong_snapshot_is_removed(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal, events_of
-from tests.tools.backup.kit import replayed, told
+from tests.tools.backup.kit import replayed, tree_state
 from trioquorum.client import Client
 from trioquorum.config import PEER_ID_MAX, Settings
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
@@ -85,7 +85,7 @@ async def test_backup_is_consistent_under_concurrent_writes(seed: int, autojump_
         assert copied.epoch == copied.tree.last_zxid >> 32
         await assert_all_equal(ensemble)
         for peer in ensemble.peers.values():
-            assert told(copied.tree) == told(await replayed(peer.disk.files, copied.tree.last_zxid))
+            assert tree_state(copied.tree) == tree_state(await replayed(peer.disk.files, copied.tree.last_zxid))
 
 
 async def test_backup_observer_does_not_count_toward_quorum(autojump_clock: MockClock) -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.kit.command_line import run
 from tests.kit.processes import Ensemble, tree_of
 from tests.tools.backup.directories import lay_out, listing, loaded
-from tests.tools.backup.kit import told
+from tests.tools.backup.kit import tree_state
 from trioquorum import Server
 from trioquorum.client.blocking import Client
 from trioquorum.tools.backup.archive import MANIFEST
@@ -37,11 +37,11 @@ def test_declined_recover_changes_nothing(tmp_path: Path) -> None:
 
 def test_recover_installs_newest_history_and_keeps_old_files(tmp_path: Path) -> None:
     newest, older = lay_out(NEWEST, tmp_path / "a"), lay_out(OLDER, tmp_path / "b")
-    wanted, before = told(loaded(newest)), listing(newest / "version-2")
+    wanted, before = tree_state(loaded(newest)), listing(newest / "version-2")
     code, out, err = run("recover", older, newest, tmp_path / "new", "--yes")
     assert (code, err) == (0, "")
     for folder in (newest, older, tmp_path / "new"):
-        assert told(loaded(folder)) == wanted
+        assert tree_state(loaded(folder)) == wanted
         assert f"in epoch {(folder / 'version-2' / 'currentEpoch').read_text()}." in out
     kept = newest / "version-2.before-recovery-1"
     assert str(kept) in out

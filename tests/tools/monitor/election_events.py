@@ -40,8 +40,8 @@ def serves(role: str, leader: int = 2) -> Event:
     return Established(role=role, leader=leader, epoch=2, zxid=2 << 32)
 
 
-def at(*told: tuple[int, int, Event]) -> list[PeerEvent]:
-    return [PeerEvent(wall_ms=wall_ms, peer=peer, event=event) for wall_ms, peer, event in told]
+def at(*timed_events: tuple[int, int, Event]) -> list[PeerEvent]:
+    return [PeerEvent(wall_ms=wall_ms, peer=peer, event=event) for wall_ms, peer, event in timed_events]
 
 
 STORY = at(

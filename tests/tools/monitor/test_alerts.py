@@ -62,14 +62,14 @@ class Prometheus:
                 self._add(name, value)
             self._scrapes += 1
 
-    async def _serve(self, config, events, around):
+    async def _serve(self, config, events, env):
         """Run a peer with an admin server that does not listen on a socket."""
-        admin = Admin(config, events, AdminSettings(host="127.0.0.1", port=1), around)
+        admin = Admin(config, events, AdminSettings(host="127.0.0.1", port=1), env)
         self.admins[config.my_id] = admin
         with ExitStack() as stack:
             stack.callback(self.admins.pop, config.my_id)
             stack.callback(events.subscribe(admin.read))
-            await serve(admin.with_bridge_address(config), events, admin.watched(around))
+            await serve(admin.with_bridge_address(config), events, admin.watched(env))
 
     async def scrape(self, minutes):
         for _ in range(int(minutes * 60 / EVERY_S)):
@@ -109,9 +109,9 @@ class Prometheus:
         }
         file = folder / "test.yaml"
         file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": f"{EVERY_S}s", "tests": [test]}))
-        told = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
-        found = set(re.findall(r"alertname: (\w+), time:", told.stdout + told.stderr))
-        assert bool(found) == bool(told.returncode), told.stdout + told.stderr
+        result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
+        found = set(re.findall(r"alertname: (\w+), time:", result.stdout + result.stderr))
+        assert bool(found) == bool(result.returncode), result.stdout + result.stderr
         return {name.removeprefix("ZooKeeper") for name in found}
 
 

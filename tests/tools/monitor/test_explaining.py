@@ -11,14 +11,14 @@ def test_explanation_matches_golden_file() -> None:
     (election,) = group_elections(STORY)
     assert election.over
     assert election.peers == [1, 2]
-    told = "".join(f"{line}\n" for line in explain(election))
-    assert told == Path(__file__).with_name("story.txt").read_text()
+    explanation = "".join(f"{line}\n" for line in explain(election))
+    assert explanation == Path(__file__).with_name("story.txt").read_text()
 
 
 def test_vote_comparison_is_explained() -> None:
     def why(leader: int, zxid: int, epoch: int) -> str:
-        told = at((0, 1, looks()), (1, 1, begins(5, 7)), (2, 1, hears(2, leader, zxid, epoch=epoch)))
-        (election,) = group_elections(told)
+        timed_events = at((0, 1, looks()), (1, 1, begins(5, 7)), (2, 1, hears(2, leader, zxid, epoch=epoch)))
+        (election,) = group_elections(timed_events)
         return list(explain(election))[-1].partition("counted, ")[2]
 
     assert why(1, 3, 2) == "and better: epoch 2 is after 1"
@@ -42,26 +42,26 @@ def test_separate_elections_are_distinguished() -> None:
 
 
 def test_handover_is_not_reported_as_failed_election() -> None:
-    told = at((0, 1, looks("leader 2 has transferred leadership to peer 3")), (60, 1, serves("follower")))
-    (election,) = group_elections(told)
+    timed_events = at((0, 1, looks("leader 2 has transferred leadership to peer 3")), (60, 1, serves("follower")))
+    (election,) = group_elections(timed_events)
     assert summary(election) == "peer 2 took the leadership over; epoch 2 began after 60 ms"
 
 
 def test_repeated_lines_are_collapsed() -> None:
-    told = at(
+    timed_events = at(
         (0, 1, looks()),
         (1, 1, begins(1)),
         *((10 * n, 1, hears(2, 2, outcome="ignored: older round")) for n in range(1, 9)),
     )
-    (election,) = group_elections(told)
+    (election,) = group_elections(timed_events)
     assert sum("older round" in line for line in explain(election)) == 2
     assert list(explain(election))[-1].strip() == "(and again)"
 
 
 def test_peer_restart_starts_new_election() -> None:
     started = PeerStarted(peer=2, last_zxid=5, accepted_epoch=1, current_epoch=1)
-    told = at((0, 2, looks()), (1, 2, begins(2)), (5000, 2, started), (5001, 2, looks()), (5002, 2, begins(2)))
-    found = group_elections(told)
+    timed_events = at((0, 2, looks()), (1, 2, begins(2)), (5000, 2, started), (5001, 2, looks()), (5002, 2, begins(2)))
+    found = group_elections(timed_events)
     assert [it.began_ms for it in found] == [0, 5001]
 
 

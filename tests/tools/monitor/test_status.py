@@ -277,8 +277,8 @@ async def test_unknown_membership_is_reported():
 async def test_unlisted_learner_is_reported() -> None:
     """Such a peer can read all data, although it is not in the peers file."""
     text = "server.1=127.0.0.1:1:2:participant\nversion=0"
-    told = conf(1, text)["conf"].replace("membership", "unlistedLearners=4,9\nmembership")
-    async with peers({**serving("leader", 0x100000007), "conf": told}) as addresses:
+    response = conf(1, text)["conf"].replace("membership", "unlistedLearners=4,9\nmembership")
+    async with peers({**serving("leader", 0x100000007), "conf": response}) as addresses:
         found = await ensemble_status([Target(client=addresses[0], id=1)])
     assert [(peer.id, peer.role, peer.member) for peer in found.peers] == [
         (1, "leader", "participant"),

@@ -223,7 +223,7 @@ async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("version", "line", "told"),
+    ("version", "line", "reported"),
     [
         ((3, 9, 3), "", True),
         ((3, 9, 3), "fips-mode=false", False),
@@ -232,11 +232,11 @@ async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> 
     ],
 )
 async def test_certificate_accepted_only_by_zookeeper_3_9_warns(
-    tmp_path: Path, version: tuple[int, int, int], line: str, told: bool
+    tmp_path: Path, version: tuple[int, int, int], line: str, reported: bool
 ) -> None:
     path = file(tmp_path, "sslQuorum=true", line, *peer_tls(tmp_path, "10.9.8.7"))
     lines = remarks(three(version=version), [await read_file(path)])
-    assert any("ssl.quorum.hostnameVerification=false first" in each for each in lines) == told
+    assert any("ssl.quorum.hostnameVerification=false first" in each for each in lines) == reported
 
 
 def test_version_warnings_are_deduplicated() -> None:

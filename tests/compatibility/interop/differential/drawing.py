@@ -79,7 +79,7 @@ class Drawing:
     """Generates one sequence for an ensemble of ``peers`` servers."""
 
     def __init__(self, seed: int, peers: int = 1) -> None:
-        self._chance = Random(seed)
+        self._rng = Random(seed)
         self._peers = peers
         self._quotas = False  # hard limits count what is applied, of requests under way together some or none
         self._modes: dict[Text, str] = {}
@@ -93,43 +93,43 @@ class Drawing:
         return steps
 
     def _open(self, slot: int) -> Open:
-        chance = self._chance
-        timeout_ms = chance.choice((SESSION_TIMEOUT_MS, SESSION_TIMEOUT_MS, 2**31 - 1))
-        return Open(slot, timeout_ms, chance.choice((False, False, True, None)), chance.randrange(self._peers))
+        rng = self._rng
+        timeout_ms = rng.choice((SESSION_TIMEOUT_MS, SESSION_TIMEOUT_MS, 2**31 - 1))
+        return Open(slot, timeout_ms, rng.choice((False, False, True, None)), rng.randrange(self._peers))
 
     def _step(self) -> Step:
-        chance = self._chance
-        slot = chance.randrange(SLOTS)
-        draw = chance.random()
+        rng = self._rng
+        slot = rng.randrange(SLOTS)
+        draw = rng.random()
         if draw < 0.02:
-            return self._open(slot) if chance.random() < 0.3 else Leave(slot)
+            return self._open(slot) if rng.random() < 0.3 else Leave(slot)
         if draw < 0.04:
             return Drop(slot)
         if draw < 0.09:
-            odd = chance.random()
-            return Return(slot, chance.randrange(self._peers), password=odd > 0.15, ahead=odd > 0.9)
+            odd = rng.random()
+            return Return(slot, rng.randrange(self._peers), password=odd > 0.15, ahead=odd > 0.9)
         if draw < 0.12:
             return Say(slot, [self._auth()])
         if draw < 0.125:
-            return Say(slot, [Request(chance.choice(UNKNOWN))])
+            return Say(slot, [Request(rng.choice(UNKNOWN))])
         if draw < 0.145:
             return Say(slot, self._quota())
         if draw < 0.85 or self._peers > 1 or self._quotas:
             return Say(slot, [self._request(slot)])
-        requests = [self._request(slot) for _ in range(chance.randrange(2, 6))]
+        requests = [self._request(slot) for _ in range(rng.randrange(2, 6))]
         # What exists leaves behind may have to be taken away.
         return Say(slot, [it for it in requests if it.op != Op.EXISTS or not watched(it)])
 
     def _quota(self) -> list[Request]:
         """Return the requests that zkCli sends for ``setquota``, regardless of which znodes exist."""
-        path = self._chance.choice(("/a", "/a", "/b", "/a/b", "/a/b/d"))
+        path = self._rng.choice(("/a", "/a", "/b", "/a/b", "/a/b/d"))
         nodes: list[tuple[str, bytes]] = []
         at = "/zookeeper/quota"
         for name in path.split("/")[1:]:
             at += f"/{name}"
             nodes.append((at, b""))
         nodes += [
-            (f"{at}/zookeeper_limits", self._chance.choice(QUOTAS)),
+            (f"{at}/zookeeper_limits", self._rng.choice(QUOTAS)),
             (f"{at}/zookeeper_stats", b"count=0,bytes=0"),
         ]
         acl = [Acl(31, "world", "anyone")]
@@ -137,24 +137,24 @@ class Drawing:
         return [Request(Op.CREATE, CreateRequest(name, data, acl, 0).encode()) for name, data in nodes]
 
     def _auth(self) -> Request:
-        chance = self._chance
-        scheme = chance.choice((*["digest"] * 20, "world", "ip", "nosuch", None))
-        user = chance.choice(USERS).encode() if chance.random() < 0.97 else chance.choice((None, b"\xff\xfe:x"))
-        return Request(Op.AUTH, AuthRequest(chance.choice((0, 0, 7)), scheme, user).encode())
+        rng = self._rng
+        scheme = rng.choice((*["digest"] * 20, "world", "ip", "nosuch", None))
+        user = rng.choice(USERS).encode() if rng.random() < 0.97 else rng.choice((None, b"\xff\xfe:x"))
+        return Request(Op.AUTH, AuthRequest(rng.choice((0, 0, 7)), scheme, user).encode())
 
     def _request(self, slot: int) -> Request:
         """Generate a random request that may be sent in a burst."""
-        chance = self._chance
+        rng = self._rng
         self._modes = self._modes_of[slot]
         while True:
-            op = chance.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
+            op = rng.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
             if op in _EMPTY:
                 request = Request(op)
             elif op in (Op.MULTI, Op.MULTI_READ):
                 request = Request(op, self._multi(op))
             else:
-                request = Request(op, self._body(op).encode(), chance.choice((0, 0, 1, 2, 5, 20, 1000)))
-            if chance.random() < 0.04:
+                request = Request(op, self._body(op).encode(), rng.choice((0, 0, 1, 2, 5, 20, 1000)))
+            if rng.random() < 0.04:
                 request.body = self._broken(request.body)
             if not_sent(request, self._modes) is None:
                 self._modes.update(watched(request))
@@ -164,32 +164,32 @@ class Drawing:
         return _BODIES[op](self)
 
     def _broken(self, body: bytes) -> bytes:
-        chance = self._chance
+        rng = self._rng
         data = bytearray(body)
-        at = chance.randrange(len(data) + 1)
-        match chance.randrange(5):
+        at = rng.randrange(len(data) + 1)
+        match rng.randrange(5):
             case 0:
                 del data[at:]
             case 1:
-                data += chance.randbytes(chance.randrange(1, 9))
+                data += rng.randbytes(rng.randrange(1, 9))
             case 2:
-                data[at : at + 4] = struct.pack(">i", chance.choice(NUMBERS))
+                data[at : at + 4] = struct.pack(">i", rng.choice(NUMBERS))
             case 3:
-                data[at : at + 1] = chance.randbytes(1)
+                data[at : at + 1] = rng.randbytes(1)
             case 4:
-                del data[at : at + chance.randrange(1, 5)]
+                del data[at : at + rng.randrange(1, 5)]
         return bytes(data)
 
     def _multi(self, op: int) -> bytes:
-        chance = self._chance
+        rng = self._rng
         writes = (Op.CREATE, Op.CREATE, Op.CREATE2, Op.DELETE, Op.SET_DATA, Op.SET_DATA, Op.CHECK, Op.CREATE_CONTAINER)
         reads = (Op.GET_DATA, Op.GET_CHILDREN)
         kinds = (*writes, Op.CREATE_TTL) if op == Op.MULTI else reads
         parts = b""
-        for _ in range(chance.choice((0, 1, 1, 2, 2, 3, 4, 5))):
-            kind = chance.choice(kinds)
-            if chance.random() < 0.02:
-                kind = chance.choice((*writes, *reads, Op.EXISTS, Op.SET_ACL, Op.SYNC))
+        for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 4, 5))):
+            kind = rng.choice(kinds)
+            if rng.random() < 0.02:
+                kind = rng.choice((*writes, *reads, Op.EXISTS, Op.SET_ACL, Op.SYNC))
             parts += MultiHeader(kind, False, -1).encode() + self._body(kind).encode()
         return parts + MultiHeader(-1, True, -1).encode()
 
@@ -197,33 +197,33 @@ class Drawing:
 
     def path(self) -> str | None:
         """Return a random path, usually one that may exist."""
-        chance = self._chance
-        draw = chance.random()
+        rng = self._rng
+        draw = rng.random()
         if draw < 0.8:
-            return chance.choice(PATHS)
-        return chance.choice(SEQUENCES) if draw < 0.92 else chance.choice(ODD_PATHS)
+            return rng.choice(PATHS)
+        return rng.choice(SEQUENCES) if draw < 0.92 else rng.choice(ODD_PATHS)
 
     def _data(self) -> bytes | None:
-        return self._chance.choice(DATA)
+        return self._rng.choice(DATA)
 
     def _version(self) -> int:
-        return self._chance.choice(VERSIONS)
+        return self._rng.choice(VERSIONS)
 
     def acl(self) -> list[Acl] | None:
         """Return a random ACL, usually a valid one."""
-        chance = self._chance
-        if chance.random() < 0.75:
+        rng = self._rng
+        if rng.random() < 0.75:
             return [Acl(31, "world", "anyone")]
-        if chance.random() < 0.06:
-            return chance.choice((None, []))
-        entries = [Acl(chance.choice(PERMS), *chance.choice(IDS)) for _ in range(chance.choice((1, 1, 2, 3)))]
-        return entries + entries[:1] if chance.random() < 0.1 else entries
+        if rng.random() < 0.06:
+            return rng.choice((None, []))
+        entries = [Acl(rng.choice(PERMS), *rng.choice(IDS)) for _ in range(rng.choice((1, 1, 2, 3)))]
+        return entries + entries[:1] if rng.random() < 0.1 else entries
 
     def _flags(self, usual: tuple[int, ...]) -> int:
-        return self._chance.choice(usual) if self._chance.random() < 0.97 else self._chance.choice(NUMBERS)
+        return self._rng.choice(usual) if self._rng.random() < 0.97 else self._rng.choice(NUMBERS)
 
     def _created(self, flags: int) -> str | None:
-        return self._chance.choice(SEQUENTIAL) if flags in (2, 3, 6) and self._chance.random() < 0.9 else self.path()
+        return self._rng.choice(SEQUENTIAL) if flags in (2, 3, 6) and self._rng.random() < 0.9 else self.path()
 
     def _create(self) -> CreateRequest:
         flags = self._flags((0, 0, 0, 0, 1, 1, 2, 3))
@@ -234,18 +234,18 @@ class Drawing:
 
     def _create_ttl(self) -> CreateTtlRequest:
         flags = self._flags((5, 6))
-        ttl = self._chance.choice((10**8, 1, 2**40 - 1, 2**40, 0, -1, 2**63 - 1))
+        ttl = self._rng.choice((10**8, 1, 2**40 - 1, 2**40, 0, -1, 2**63 - 1))
         return CreateTtlRequest(self._created(flags), self._data(), self.acl(), flags, ttl)
 
     def _path_only(self) -> PathRequest:
         return PathRequest(self.path())
 
     def _ephemerals(self) -> PathRequest:
-        return PathRequest(self._chance.choice((*PATHS, "/a/", "", " ", None, "a")))
+        return PathRequest(self._rng.choice((*PATHS, "/a/", "", " ", None, "a")))
 
     def _path_watch(self) -> PathWatchRequest:
         path = self.path()
-        return PathWatchRequest(path, self._modes.get(path) in (None, "once") and self._chance.random() < 0.5)
+        return PathWatchRequest(path, self._modes.get(path) in (None, "once") and self._rng.random() < 0.5)
 
     def _path_version(self) -> PathVersionRequest:
         return PathVersionRequest(self.path(), self._version())
@@ -257,17 +257,17 @@ class Drawing:
         return SetAclRequest(self.path(), self.acl(), self._version())
 
     def _kind(self) -> PathTypeRequest:
-        return PathTypeRequest(self.path(), self._chance.choice((1, 2, 3, 4, 5, 1, 2, 3, 4, 5, 0, 6, -1)))
+        return PathTypeRequest(self.path(), self._rng.choice((1, 2, 3, 4, 5, 1, 2, 3, 4, 5, 0, 6, -1)))
 
     def _mode(self) -> PathTypeRequest:
-        return PathTypeRequest(self.path(), self._chance.choice((0, 1, 0, 1, 0, 1, 0, 1, 2, -1)))
+        return PathTypeRequest(self.path(), self._rng.choice((0, 1, 0, 1, 0, 1, 0, 1, 2, -1)))
 
     def _paths(self, how: str) -> list[str] | None:
         """Return random paths that the client does not already watch in another mode."""
-        chance = self._chance
-        if chance.random() < 0.03:
+        rng = self._rng
+        if rng.random() < 0.03:
             return None
-        paths = [chance.choice(PATHS) for _ in range(chance.choice((0, 1, 1, 2, 3)))]
+        paths = [rng.choice(PATHS) for _ in range(rng.choice((0, 1, 1, 2, 3)))]
         return [path for path in paths if self._modes.setdefault(path, how) == how]
 
     def _set_watches(self) -> SetWatches:
@@ -278,8 +278,8 @@ class Drawing:
 
     def _reconfig(self) -> ReconfigRequest:
         """Generate a reconfig request that cannot succeed."""
-        joining = self._chance.choice((None, "", "server.9=x", "server.1=127.0.0.1:1:1;1,server.2=127.0.0.1:1:1;2"))
-        return ReconfigRequest(joining, self._chance.choice((None, "", "1,2,3", "x")), None, 12345)
+        joining = self._rng.choice((None, "", "server.9=x", "server.1=127.0.0.1:1:1;1,server.2=127.0.0.1:1:1;2"))
+        return ReconfigRequest(joining, self._rng.choice((None, "", "1,2,3", "x")), None, 12345)
 
     def _sasl(self) -> SaslToken:
         return SaslToken(self._data())

@@ -216,8 +216,8 @@ class Side:
         """Close the sequence's sessions and delete its znodes; return the responses to the last step."""
         paths = ["/"]
         for path in paths:
-            told = self.perform(Say(ADMIN, [children_of(path)]))[str(ADMIN)]
-            paths += [f"{path.rstrip('/')}/{name}" for name in told[0][5][0]]
+            received = self.perform(Say(ADMIN, [children_of(path)]))[str(ADMIN)]
+            paths += [f"{path.rstrip('/')}/{name}" for name in received[0][5][0]]
         for step in cleaning(paths):
             told_last = self.perform(step)
         return told_last
@@ -255,11 +255,11 @@ class Side:
         for name, connection in [*self._left.items(), *everybody.items()]:
             connection.catch_up(self.zxid)
             self.zxid = max(self.zxid, connection.zxid)
-            told, connection.seen = connection.seen, []
+            received, connection.seen = connection.seen, []
             if not connection.open:  # whether a last request was still answered is a matter of moments
-                told = [it for it in told if it[0] != "root"]
-            if told:
-                seen[name] = told
+                received = [it for it in received if it[0] != "root"]
+            if received:
+                seen[name] = received
         self._left.clear()
         return seen
 
