@@ -156,7 +156,7 @@ def _verify_data_dir(data_dir: Path, log_dir: Path | None, *, as_json: bool) -> 
 
 def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"], *, is_alone: bool) -> str:
     """Return the least destructive remedy for a startup ``problem`` or for the problems in ``reports``."""
-    from trioquorum.storage.advice import Remedy
+    from trioquorum.storage.advice import TORN_FLUSH_TEXT, Remedy
     from trioquorum.tools.backup.directory import find_dispensable_snapshot, find_last_good_zxid, is_repaired_by_purge
     from trioquorum.zab.losses import LossKind
 
@@ -177,6 +177,12 @@ def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"
         advice = f"Move {snapshot} out of the directory: an older snapshot and the log have all data"
     elif (last := trio.run(find_last_good_zxid, layout, reports)) is not None:
         command = f"trioquorum log truncate {layout.as_arguments()} --to {last:#x}"
+        if TORN_FLUSH_TEXT in problem.reason and last >= max(report.last_zxid for report in reports):
+            step = "Run" if is_alone else "Start all servers. If this one logs repair_blocked, stop it and run"
+            return (
+                f"{step} `{command}`. If the power or the disk failed during a write, this loses no acknowledged "
+                "write; otherwise it loses the writes after that transaction"
+            )
         advice += f", or keep the data up to the last good transaction with `{command}`; everything after it is lost"
     return advice
 

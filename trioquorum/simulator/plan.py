@@ -350,7 +350,16 @@ def draw(
     )
     plan = _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
     plan = _with_tuning(plan, tuned, kinds) if is_tuned else plan
-    return plan if plain else _with_unused_reconfiguration(plan)
+    return plan if plain else _with_reordered_flushes(_with_unused_reconfiguration(plan))
+
+
+def _with_reordered_flushes(plan: Plan) -> Plan:
+    """In most plans, let a power failure keep later sectors of a flush without its first one.
+
+    Other holes look like lost blocks, which ``flipped_bit`` injects on as many disks as the guarantees allow.
+    """
+    rate = random.Random(f"reorder/{plan.seed}").choice((0.0, 0.5, 0.9))
+    return msgspec.structs.replace(plan, disk_rates=plan.disk_rates | {"reorder_rate": rate})
 
 
 def _with_unused_reconfiguration(plan: Plan) -> Plan:

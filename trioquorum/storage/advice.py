@@ -19,6 +19,7 @@ _FOR_A_SOLE_COPY: Final = {
     "replace_data": "restore a backup",
     "replace_epochs": "remove both epoch files, which are then derived from the data",
 }
+TORN_FLUSH_TEXT: Final = "a power failure during a flush can cause this"
 _TRUST_EMPTY: Final = "start once with snapshot.trust.empty=true (trust_missing_snapshot in peers.toml)"
 
 
@@ -28,6 +29,10 @@ class Remedy(Enum):
 
     # The files cannot be loaded.
     RESTORE_FILES = "restore {files}, or {replace_data}"
+    TRUNCATE_TORN_FLUSH = (
+        "if the power or the disk failed during a write, run `trioquorum log truncate DATA_DIR --to {zxid:#x}`, which "
+        "then loses no acknowledged write; otherwise restore the file, or {replace_data}"
+    )
     RENAME_FILE = "if it is a copy, move it out of the directory, otherwise rename {renaming}"
     REMOVE_RETURNED_FILES = "remove any log or snapshot that was put back, or restore the files, or {replace_data}"
     ACCEPT_COPIED_LOGS = (

@@ -34,6 +34,7 @@ class Completeness:
     ``truncated_to`` is the last transaction that ``log truncate`` kept; only the loss of later ones is accepted.
     ``cluster_id`` ties the file to ``origin``, and is 0 if unknown. ``announced`` is the zxid up to which
     this server may have written a snapshot, even if its data need not reach it (``storage/snapshot_source.py``).
+    ``force_sync`` is the setting under which the end of the log was written (``storage/torn_flush.py``).
     """
 
     def __init__(self, disk: Disk, stored: "_File | None") -> None:
@@ -42,6 +43,7 @@ class Completeness:
         self.truncated_to = 0 if stored is None else stored.truncated_to
         self.cluster_id = 0 if stored is None else stored.cluster_id
         self.announced = 0 if stored is None else stored.announced
+        self.force_sync = stored is None or stored.force_sync
         self._disk = disk
         self._stored = stored
         self._zxid = 0 if stored is None else int(stored.zxid, 16)
@@ -104,6 +106,13 @@ class Completeness:
         if self.loss:
             await self._write()
 
+    async def record_force_sync(self, *, force_sync: bool) -> None:
+        """Record whether appends to the log are flushed from now on. Call before the first of them."""
+        if force_sync != self.force_sync:
+            self.force_sync = force_sync
+            if self.exists:
+                await self._write()
+
     async def create(self, zxid: int) -> None:
         """Start tracking a complete replica whose data reaches ``zxid``, unless it is tracked already."""
         if not self.exists and not self.loss:
@@ -156,6 +165,7 @@ class Completeness:
                     cluster_id=self.cluster_id,
                     announced=self.announced if self.announced > self._zxid else 0,
                     kind=self.loss.kind.value if self.loss else "",
+                    force_sync=self.force_sync,
                 )
                 if file != self._stored:
                     await self._disk.write_atomic(COMPLETE_FILE, msgspec.json.encode(file))
@@ -165,7 +175,8 @@ class Completeness:
 class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     """JSON schema of the ``complete`` file; ``zxid`` is hexadecimal.
 
-    ``loss``, ``usable`` and ``kind`` are the fields of a ``Loss``. Earlier versions neither read nor write ``kind``.
+    ``loss``, ``usable`` and ``kind`` are the fields of a ``Loss``. Earlier versions neither read nor write ``kind``
+    and ``force_sync``.
     """
 
     zxid: str = "0"
@@ -176,6 +187,7 @@ class _File(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster_id: int = 0
     announced: int = 0
     kind: str = ""
+    force_sync: bool = True
 
 
 def _decode_loss(file: _File) -> Loss | None:

@@ -45,6 +45,8 @@ SECTOR_BYTES: Final = 512
 _END: Final = bytes((END_OF_RECORD,))
 
 _RECORD_HEADER: Final = Struct(">qi")  # Adler-32 of the entry, its length
+RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
+_LEADING_ZEROS: Final = 4  # The checksum has 32 bits, but its field has 64.
 RECORD_OVERHEAD_BYTES: Final = _RECORD_HEADER.size + 1
 _ENTRY_BYTES_MIN: Final = 32  # TxnHeader
 _RECORD_START: Final = Struct(">qiqiq")
@@ -224,6 +226,20 @@ def record_candidates(data: bytes) -> list[tuple[int, int]]:
 def is_record(data: bytes) -> bool:
     """Return True if ``data`` starts with a complete record whose checksum matches."""
     return len(data) >= _RECORD_HEADER.size and _is_entry(data, 0, *_RECORD_HEADER.unpack_from(data, 0))
+
+
+def claimed_record_bytes(start: bytes) -> int:
+    """Return the total size of the record that begins with ``start``, or that of a header if its length is invalid."""
+    length = int(_RECORD_HEADER.unpack_from(start)[1]) if len(start) >= RECORD_HEADER_BYTES else 0
+    return RECORD_OVERHEAD_BYTES + length if 0 < length <= RECORD_BYTES_MAX else RECORD_HEADER_BYTES
+
+
+def has_empty_sector(data: bytes, at: int) -> bool:
+    """Return True if ``data``, which begins with a record at file offset ``at``, is all zeros in one of its sectors."""
+    first = -at % SECTOR_BYTES
+    if first > _LEADING_ZEROS and not any(data[:first]):
+        return True
+    return any(not any(data[sector : sector + SECTOR_BYTES]) for sector in range(first, len(data), SECTOR_BYTES))
 
 
 def _describe_zxid(payload: bytes) -> str:

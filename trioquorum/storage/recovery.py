@@ -25,7 +25,7 @@ from trioquorum.storage.advice import Diagnosis, Remedy, diagnose
 from trioquorum.storage.applier import Applier, CommittedLog
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.compression import Method
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk import Disk, RealDisk
 from trioquorum.storage.epochs import read_current_epoch
 from trioquorum.storage.evidence import Evidence, Failure, SnapshotFacts, Trial, Trust
 from trioquorum.storage.log_writer import LogWriter
@@ -97,6 +97,8 @@ class Recovery:
             StorageError: the server must not start from them.
         """
         disk, log_disk = self._disk, self._log_disk
+        if isinstance(disk, RealDisk) and isinstance(log_disk, RealDisk):
+            disk.log_disk = log_disk
         if disk is not log_disk:
             _reject_misplaced_files(await disk.list(), await log_disk.list())
         await snapshot_files.remove_unfinished(disk)
@@ -131,6 +133,7 @@ class Recovery:
         in_flight_max = max(APPEND_BYTES, limits.log_batch_bytes_max, limits.client_frame_bytes_max)
         self.txn_log = TxnLog(self._log_disk, events, in_flight_max)
         self.txn_log.completeness = self._completeness
+        self.txn_log.data_disk = self._disk
         self.txn_log.keep_tail = partial(quarantine_tail, self._disk, self._log_disk)
         if recover:
             await self.txn_log.recover()

@@ -12,6 +12,7 @@ What a reader finds at the end of the last file decides what happened:
 - only zeros up to the end of the file: the log ends here;
 - other bytes, but no valid record among them: a crash came in the middle of a write, which was never acknowledged.
   ``recover`` quarantines these bytes and cuts them off;
+- a hole with data after it: the same, if ``storage/torn_flush.py`` finds evidence that the flush never completed;
 - anything else, or damage in an older file: the disk lost something that may have been acknowledged (``CorruptLog``).
   To cut there would be easy, and would lose committed writes.
 
@@ -30,10 +31,10 @@ import trio
 
 from trioquorum.errors import CorruptLog, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
-from trioquorum.storage.advice import Diagnosis, Remedy
+from trioquorum.storage.advice import TORN_FLUSH_TEXT, Diagnosis, Remedy, diagnose
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.completeness import Completeness
-from trioquorum.storage.disk import AppendFile, Disk
+from trioquorum.storage.disk import AppendFile, Disk, RealDisk
 from trioquorum.storage.log_format import (
     HEADER,
     HEADER_PREFIX,
@@ -50,6 +51,7 @@ from trioquorum.storage.log_format import (
     record_candidates,
 )
 from trioquorum.storage.snapshot_files import LOG, file_name, parse_file_zxid, sorted_by_zxid
+from trioquorum.storage.torn_flush import Cause, find_cause
 from trioquorum.wire.txn import payload_zxid
 from trioquorum.wire.zxid import zxid_counter
 
@@ -306,6 +308,7 @@ class TxnLog:
     ``last_zxid`` is the zxid of the last durable record, or 0. ``base`` is the zxid of a snapshot whose history was
     never logged here. Each new file records its preceding zxid, so that a gap before it can be detected.
     ``keep_tail`` is awaited with a file's name and a range of offsets before ``recover`` cuts non-zero bytes there.
+    ``data_disk`` is the directory of the snapshots and ``origin``, which ``recover`` consults about a hole in the log.
     """
 
     def __init__(self, disk: Disk, events: Events, append_bytes_max: int = APPEND_BYTES) -> None:
@@ -313,7 +316,7 @@ class TxnLog:
         self.last_zxid = 0
         self.last_record: Record | None = None  # as of ``recover``
         self.base = 0
-        self.disk = disk
+        self.disk = self.data_disk = disk
         self.completeness = Completeness(disk, None)
         self.keep_tail: Callable[[str, int, int], Awaitable[None]] | None = None
         self._events = events
@@ -340,25 +343,59 @@ class TxnLog:
         if not files:
             return 0
         name = files[-1][1]
-        reader = await self._read_file(name)
-        size = await self.disk.size(name)
+        reader, size = FileReader(self.disk, name, read_ahead=True), await self.disk.size(name)
+        try:
+            await self._read_records(reader)
+        except CorruptLog as error:
+            damage = error
+        else:
+            damage = None
+        if damage is not None:
+            await self._accept_torn_flush(reader, size, files, damage)
         if reader.stop is Stop.TORN and self.keep_tail is not None:
             await self.keep_tail(name, reader.at, reader.data_end)
         await self.disk.truncate(name, reader.at)
         if reader.stop is Stop.TORN:
             self._events.emit(TornTailCut(file=name, offset=reader.at, bytes_cut=size - reader.at))
+        if not reader.at:
+            return await self.recover()  # The file is empty now, and is removed.
         self._name, self._end = name, reader.at
-        while not self.last_zxid and len(files) > 1:
-            # The last file has a header and no record yet: the newest one is in an older file.
-            files.pop()
-            await self._read_file(files[-1][1])
+        await self._read_older_files(files)
         return self.last_zxid
 
-    async def _read_file(self, name: str) -> FileReader:
-        reader = FileReader(self.disk, name, read_ahead=True)
+    async def _accept_torn_flush(
+        self, reader: FileReader, size: int, files: Sequence[tuple[int, str]], error: CorruptLog
+    ) -> None:
+        """Mark the data at which ``reader`` failed with ``error`` as a torn tail, if its flush never completed.
+
+        Raises:
+            CorruptLog: there is no evidence of that.
+        """
+        diagnosis, name = diagnose(error), reader.name
+        if diagnosis.remedy is not Remedy.RESTORE_FILES:
+            raise error
+        if not self.last_zxid and not (await self.disk.read_at(name, 0, len(HEADER))).startswith(HEADER_PREFIX):
+            reader.at = 0
+        await self._read_older_files(files)
+        last = max(self.last_zxid, reader.before)
+        tail = range(reader.at, await end_of_data(self.disk, name, reader.at, size))
+        cause = await find_cause(self.data_disk, self.disk, self.completeness, name, tail, last, self._append_bytes_max)
+        if cause is Cause.DAMAGE:
+            raise error
+        if cause is Cause.UNKNOWN:
+            problem = f"{diagnosis.problem} ({TORN_FLUSH_TEXT})"
+            raise CorruptLog(Diagnosis(problem, Remedy.TRUNCATE_TORN_FLUSH, zxid=last))
+        reader.stop, reader.data_end = Stop.TORN, tail.stop
+
+    async def _read_older_files(self, files: Sequence[tuple[int, str]]) -> None:
+        """Find the newest record in the older ``files``, if the last one has none."""
+        for _, name in reversed(files[:-1]):
+            if not self.last_zxid:
+                await self._read_records(FileReader(self.disk, name, read_ahead=True))
+
+    async def _read_records(self, reader: FileReader) -> None:
         while batch := await reader.next_batch():
             self.last_zxid, self.last_record = batch[-1][0], batch[-1]
-        return reader
 
     async def _was_never_flushed(self, name: str) -> bool:
         """Return True if a crash preceded the file's first flush: it holds at most a partial header and zeros."""
@@ -437,6 +474,8 @@ class TxnLog:
         new_file = False
         if self._file is None:
             await self.completeness.persist_loss()
+            force_sync = not isinstance(self.disk, RealDisk) or self.disk.force_sync
+            await self.completeness.record_force_sync(force_sync=force_sync)
             if self._end > len(HEADER):
                 self._file = await self.disk.open_append(self._name, self._end)
             else:
@@ -502,9 +541,7 @@ class TxnLog:
             name = files[-1][1]
             self._end = await self._truncate_file(name, zxid)
             self._name = name
-        while not self.last_zxid and len(files) > 1:
-            files.pop()
-            await self._read_file(files[-1][1])
+        await self._read_older_files(files)
         self._events.emit(LogTruncated(zxid=zxid))
 
     async def _has_duplicates(self, name: str, earlier: str, zxid: int) -> bool:

@@ -1,0 +1,65 @@
+"""Tells an unfinished flush from damage, when the newest log has a hole with data after it (disk-format §2).
+
+A disk may write the sectors of one flush in any order, so a power failure can leave any subset of them. Nothing in that
+flush was acknowledged, and the log may be cut at the first hole. But a disk that loses a flushed block also leaves
+zeros, and cutting there would drop acknowledged writes. The log format does not mark where a flush begins.
+
+So the log is cut only if no other file refers to a transaction after the hole, and one of these holds:
+
+- The hole begins between two records, in the middle of a sector. That sector still has its content from before the
+  flush, whereas a lost sector is zero from its first byte.
+- The ``complete`` file says that the log was written with ``force_sync`` off, so its end was never flushed.
+
+Any other hole counts as damage. If a power failure can explain it, the remedy is ``log truncate``, because a restore
+would lose more. ``TxnLog.recover`` is the only caller, both in the server and in the offline commands.
+"""
+
+from enum import Enum, auto
+
+from trioquorum.storage.completeness import Completeness
+from trioquorum.storage.disk import Disk
+from trioquorum.storage.log_format import (
+    HEADER,
+    RECORD_HEADER_BYTES,
+    SECTOR_BYTES,
+    claimed_record_bytes,
+    has_empty_sector,
+)
+from trioquorum.storage.provenance import Origin
+from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+
+
+class Cause(Enum):
+    """The reason why a log cannot be read to its end."""
+
+    UNFINISHED_FLUSH = auto()
+    DAMAGE = auto()
+    UNKNOWN = auto()  # An unfinished flush and a lost block would leave the same bytes.
+
+
+async def find_cause(
+    data_disk: Disk, log_disk: Disk, marker: Completeness, name: str, tail: range, last_zxid: int, flush_bytes_max: int
+) -> Cause:
+    """Judge the unreadable ``tail`` of the newest log ``name``: the offsets of the data after ``last_zxid``.
+
+    Raises:
+        StorageError: a file cannot be read.
+    """
+    at = tail.start
+    start = await log_disk.read_at(name, at, -at % SECTOR_BYTES + SECTOR_BYTES)
+    size = claimed_record_bytes(start) if at else SECTOR_BYTES
+    size = min(size + -(at + size) % SECTOR_BYTES, len(tail))  # The preallocated zeros are not a hole.
+    if not has_empty_sector(await log_disk.read_at(name, at, size), at):
+        return Cause.DAMAGE
+    snapshots = [zxid for zxid, _ in sorted_by_zxid(await data_disk.list(), SNAPSHOT)]
+    committed = (await Origin.load(data_disk, 0, 0)).committed
+    if last_zxid < max([committed, *snapshots]) or (len(tail) > flush_bytes_max and marker.force_sync):
+        return Cause.DAMAGE
+    # A member that has started with this log has raised the marker, so a higher marker does not prove damage.
+    if not (snapshots and marker.exists) or last_zxid < marker.zxid:
+        return Cause.UNKNOWN
+    # A record begins with zeros, so a few of them at the end of a sector are no evidence. The file's header is
+    # written together with the first record, so no earlier content of a sector ends there.
+    rest_of_sector = start[: -at % SECTOR_BYTES]
+    is_stale_sector = at > len(HEADER) and len(rest_of_sector) >= RECORD_HEADER_BYTES and not any(rest_of_sector)
+    return Cause.UNFINISHED_FLUSH if is_stale_sector or not marker.force_sync else Cause.UNKNOWN

@@ -1,0 +1,37 @@
+"""A reference model of the holes that a power failure can leave in a log, and of those that recovery must accept."""
+
+import json
+from random import Random
+
+from trioquorum.storage.completeness import COMPLETE_FILE
+from trioquorum.storage.log_format import HEADER, RECORD_HEADER_BYTES, SECTOR_BYTES, last_record
+from trioquorum.storage.memory_disk import Files
+from trioquorum.storage.provenance import ORIGIN_FILE
+from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+
+
+def drop_sectors(data: bytes, at: int, rng: Random, *, drops_first: bool) -> bytes:
+    """Return ``data``, which is written at file offset ``at``, with zeros in a random subset of its sectors."""
+    kept, share = bytearray(data), rng.choice((0.1, 0.5))
+    for sector in range(-(at % SECTOR_BYTES), len(data), SECTOR_BYTES):
+        if rng.random() < share or (drops_first and sector <= 0):
+            start, end = max(sector, 0), min(sector + SECTOR_BYTES, len(data))
+            kept[start:end] = bytes(end - start)
+    return bytes(kept)
+
+
+def can_prove_unfinished(files: Files, name: str, at: int) -> bool:
+    """Return True if recovery must recognize a flush at offset ``at`` of a log by the lack of its first sector."""
+    recorded = [zxid for zxid, _ in sorted_by_zxid(files, SNAPSHOT)]
+    if not recorded or COMPLETE_FILE not in files or -at % SECTOR_BYTES < RECORD_HEADER_BYTES:
+        return False
+    for file, key in ((COMPLETE_FILE, "zxid"), (ORIGIN_FILE, "committed")):
+        recorded.append(int(json.loads(files.get(file, b"{}")).get(key, "0"), 16))
+    return last_record(files[name][:at])[0] >= max(recorded)
+
+
+def find_stale_sector(log: bytearray, before: int) -> int | None:
+    """Return the end of the last record up to offset ``before``, if the rest of its sector looks unwritten."""
+    at = last_record(log[:before])[1]
+    rest = log[at : at + -at % SECTOR_BYTES]
+    return at if at > len(HEADER) and len(rest) >= RECORD_HEADER_BYTES and not any(rest) else None
