@@ -3,8 +3,6 @@
 The dimensions: the trouble × the members that have it × the workers per member. CI runs a sample.
 """
 
-# ruff: noqa: TID251 - real processes, threads and time
-
 import json
 import subprocess
 import sys

@@ -2,7 +2,7 @@
 
 import errno
 import sys
-import threading  # noqa: TID251 - a timer beside a blocking call
+import threading  # a timer beside a blocking call
 from contextlib import ExitStack
 from functools import partial
 

@@ -3,8 +3,6 @@
 It reads a command per line, and answers with its state as JSON. Pipes keep working through every kind of trouble.
 """
 
-# ruff: noqa: TID251 - real processes, threads and time
-
 import errno
 import json
 import logging

@@ -4,7 +4,7 @@ import os
 import re
 import statistics
 import sys
-import threading  # noqa: TID251
+import threading
 from collections import Counter
 from contextlib import closing
 from pathlib import Path

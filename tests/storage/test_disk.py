@@ -5,7 +5,7 @@ import errno
 import os
 import subprocess
 import sys
-import threading  # noqa: TID251
+import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import groupby

@@ -2,7 +2,7 @@
 
 import errno
 import os
-import threading  # noqa: TID251
+import threading
 import tracemalloc
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,7 @@
 """The relay delays the traffic between servers. The tests check only lower bounds, which hold on a busy machine too."""
 
 import socket
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest

@@ -2,7 +2,7 @@
 
 import os
 import time
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest

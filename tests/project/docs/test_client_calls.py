@@ -5,7 +5,7 @@ import os
 import queue
 import re
 import time
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import anyio
@@ -341,7 +341,7 @@ def partition(p):
     def work(item):
         p.calls.put(item)
         while not item.lost:
-            time.sleep(0.01)  # noqa: TID251
+            time.sleep(0.01)
 
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(p.run, 0, function=work, items=["a", "b"])

@@ -6,7 +6,7 @@ import re
 import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251 - concurrent HTTP requests
+from concurrent.futures import ThreadPoolExecutor  # concurrent HTTP requests
 from contextlib import ExitStack, suppress
 from itertools import groupby
 from textwrap import dedent

@@ -1,6 +1,6 @@
 """A peer that stops at any moment leaks no task, thread, socket, link or listener."""
 
-import threading  # noqa: TID251  (to see that none is left)
+import threading  # to see that none is left
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

@@ -5,7 +5,7 @@ servers have left them. Unless it gives data up, every znode of the intact data 
 """
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor  # noqa: TID251
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import NamedTuple
 

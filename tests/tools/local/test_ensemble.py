@@ -137,7 +137,7 @@ def test_signals_leave_nothing_behind(stop, tmp_path):
         peers = list(child_commands(process.pid))
         process.send_signal(first)
         for number in others:
-            time.sleep(0.005)  # noqa: TID251 - two signals that arrive together count as one
+            time.sleep(0.005)  # two signals that arrive together count as one
             process.send_signal(number)
         said, _ = process.communicate(timeout=60)
     assert "Traceback" not in said

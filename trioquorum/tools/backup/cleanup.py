@@ -82,6 +82,6 @@ def _wait_for_lock(file: Path, warn: Callable[[str], object]) -> int | None:
                 return fd
         if not attempt:
             warn(f"waiting up to {LOCK_TIMEOUT_S:g} s for another backup to {file.parent}")
-        time.sleep(LOCK_POLL_S)  # noqa: TID251  # No event loop is running.
+        time.sleep(LOCK_POLL_S)  # No event loop is running.
     warn(f"another backup to {file.parent} is still running; continuing anyway")
     return None
