@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-WORKFLOWS = {file.name.removesuffix("-workflow.yml"): file.read_text() for file in ROOT.glob("ops/*/*-workflow.yml")}
+WORKFLOWS = {file.stem: file.read_text() for file in ROOT.glob(".github/workflows/*.yml")}
 
 
 @pytest.mark.parametrize("name", ["ci", "nightly", "release"])

@@ -1,5 +1,4 @@
-# GitHub Actions workflow: runs the two halves of .ci/run on every push and pull request. The release workflow calls it
-# too. GitHub runs it once it is moved to .github/workflows/ci.yml; see ops/docs/contributing.md.
+# Runs the two halves of .ci/run on every push and pull request. The release workflow calls it too.
 name: ci
 
 on:

@@ -1,5 +1,4 @@
-# GitHub Actions workflow: runs CI, builds and tests the wheels, and publishes them to PyPI for a release tag.
-# GitHub runs it once it is moved to .github/workflows/release.yml; see ops/docs/contributing.md.
+# Runs CI, builds and tests the wheels, and publishes them to PyPI for a release tag.
 name: release
 
 on:

@@ -1,5 +1,4 @@
-# GitHub Actions workflow: runs the day's slice of ops/nightly every night.
-# GitHub runs it once it is moved to .github/workflows/nightly.yml; see ops/docs/contributing.md.
+# Runs the day's slice of ops/nightly every night.
 name: nightly
 
 on:
