@@ -6,17 +6,16 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 
 import trioquorum
+from tests.kit.earlier_versions import extract_source
 from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client import ConfigError, blocking
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
-PREVIOUS = "29d21245"
 SECRET = "example"
 WITHIN_S = 60
 
@@ -120,13 +119,7 @@ def service(tmp_path):
 @pytest.fixture
 def previous(tmp_path_factory):
     """The source of the last version that could not resize, from the history of this repository."""
-    command = ["git", "-C", Path(__file__).parents[2], "archive", PREVIOUS, "trioquorum", "transports"]
-    packed = subprocess.run(command, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"the history of this repository does not reach back to {PREVIOUS}")
-    directory = tmp_path_factory.mktemp("previous")
-    subprocess.run(["tar", "-x", "-C", directory], input=packed.stdout, check=True)
-    return directory
+    return extract_source("before resizable clusters", tmp_path_factory.mktemp("previous"))
 
 
 @pytest.mark.nightly

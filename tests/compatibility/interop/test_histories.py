@@ -1,28 +1,23 @@
 """Term ids and digests beside real peers that have neither: ZooKeeper, and the last version without term ids."""
 
 import shutil
-import subprocess
-from pathlib import Path
 
 import pytest
 
 from tests.compatibility.interop.upgrading import Upgrading
+from tests.kit.earlier_versions import extract_source
 from tests.kit.launcher import java_missing, wait_until
 from tests.kit.mixed import MixedEnsemble
 
 pytestmark = [pytest.mark.realtime, pytest.mark.nightly, pytest.mark.timeout(900)]
 
-WITHOUT_TERM_IDS = "f0e7a3bf"
 ALARMS = ("history_kept", "digest_mismatch", "data_untrusted", "data_quarantined", "data_retained", "data_rolled_back")
 
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory):
     """The source of the last version without term ids, from the history of this repository."""
-    command = ["git", "-C", Path(__file__).parents[3], "archive", WITHOUT_TERM_IDS, "trioquorum", "transports"]
-    directory = tmp_path_factory.mktemp("previous")
-    subprocess.run(["tar", "-x", "-C", directory], input=subprocess.check_output(command), check=True)
-    return directory
+    return extract_source("before term ids", tmp_path_factory.mktemp("previous"))
 
 
 def create(ensemble, server, *names):

@@ -1,10 +1,8 @@
 """Ensembles with servers that give a version to a list that was never reconfigured: 0.1.0 and ZooKeeper."""
 
-import subprocess
-from pathlib import Path
-
 import pytest
 
+from tests.kit.earlier_versions import extract_source
 from tests.kit.launcher import java_missing, wait_until
 from tests.kit.mixed import MixedEnsemble
 from tests.kit.processes import Ensemble
@@ -12,7 +10,6 @@ from trioquorum.zab.reconfig import parse_config
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop]
 
-RELEASE = "7adedfa"
 START = "import sys; sys.path[:0] = {paths!r}; from trioquorum.cli import main; main()"
 
 
@@ -23,9 +20,7 @@ class Upgrading(Ensemble):
         super().__init__(directory, 5, tick_time_ms=500, extra="reconfig_enabled = true")
         self.old, self._source = set(self.ids), directory / "source"
         self._source.mkdir()
-        command = ["git", "-C", Path(__file__).parents[3], "archive", RELEASE, "trioquorum", "transports"]
-        archive = subprocess.run(command, capture_output=True, check=True).stdout
-        subprocess.run(["tar", "-x", "-C", self._source], input=archive, check=True)
+        extract_source("0.1.0", self._source)
 
     def program(self, i):
         paths = [str(self._source), str(self._source / "transports")]

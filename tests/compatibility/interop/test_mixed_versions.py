@@ -1,11 +1,9 @@
 """Ensembles of this version and the last one whose leader did not confirm syncs, with either as the leader."""
 
-import subprocess
-from pathlib import Path
-
 import pytest
 
 from tests.compatibility.interop.upgrading import Upgrading
+from tests.kit.earlier_versions import extract_source
 from tests.kit.gaps import Writing
 from tests.kit.launcher import wait_until
 from tests.kit.leases import heartbeat_ops
@@ -13,19 +11,11 @@ from trioquorum.wire.records import Op
 
 pytestmark = pytest.mark.realtime
 
-PREVIOUS = "9f300a8f"
-
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory):
     """The source of the previous version, from the history of this repository."""
-    command = ["git", "-C", Path(__file__).parents[3], "archive", PREVIOUS, "trioquorum", "transports"]
-    packed = subprocess.run(command, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"the history of this repository does not reach back to {PREVIOUS}")
-    directory = tmp_path_factory.mktemp("previous")
-    subprocess.run(["tar", "-x", "-C", directory], input=packed.stdout, check=True)
-    return directory
+    return extract_source("before confirmed syncs", tmp_path_factory.mktemp("previous"))
 
 
 def write_and_sync_everywhere(ensemble, ids, value):

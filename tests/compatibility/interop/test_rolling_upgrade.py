@@ -9,24 +9,17 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.compatibility.interop.upgrading import START, Upgrading
+from tests.kit.earlier_versions import extract_source
 from tests.kit.gaps import Writing
 from tests.kit.launcher import wait_until
 
 pytestmark = pytest.mark.realtime
 
-FIRST = "7e5fbe3"
-"""The commit with which format version 1 began."""
-
 
 @pytest.fixture(scope="module")
 def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Extract the source of the earlier version from this repository's history."""
-    here = Path(__file__).parents[3]
-    packed = subprocess.run(["git", "-C", here, "archive", FIRST], capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"the history of this repository does not reach back to {FIRST}")
-    folder = tmp_path_factory.mktemp("earlier")
-    subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
+    folder = extract_source("first of format 1", tmp_path_factory.mktemp("earlier"))
     said = subprocess.run(
         [sys.executable, "-c", START.format(paths=[str(folder), str(folder / "transports")]), "handover"],
         capture_output=True,

@@ -47,7 +47,7 @@ def main() -> int:
         parser.error(f"unknown area: {unknown[0]}")
     release = load_release(options.release)
     if subprocess.call(["git", "cat-file", "-e", release.commit], cwd=ROOT, stderr=subprocess.DEVNULL):
-        parser.error(f"this clone lacks {release.commit}; fetch all history and tags, or edit releases.toml")
+        parser.error(f"this clone lacks {release.commit}; fetch all history and tags")
     problems = list(release.check_quotations(changelog))
 
     paths = [path for area in options.areas or PUBLIC_TESTS for path in PUBLIC_TESTS[area]]

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from tests.kit.earlier_versions import COMMITS
+
 FILE = Path(__file__).with_name("releases.toml")
 
 
@@ -50,11 +52,15 @@ class Release(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def load_release(version: str) -> Release:
-    """Return the release ``version``. Its commit is the tag ``vVERSION``, unless ``releases.toml`` names another."""
+    """Return the release ``version``. Its commit is the tag ``vVERSION``, unless ``COMMITS`` names another."""
     table = tomllib.loads(FILE.read_text("utf-8")).get(version, {})
-    return msgspec.convert({"version": version, "commit": f"v{version}"} | table, Release)
+    return msgspec.convert({"version": version, "commit": COMMITS.get(version, f"v{version}")} | table, Release)
 
 
 def find_previous_version(changelog: str) -> str:
-    """Return the version of the changelog's second section. The first describes the working tree, released or not."""
-    return str(re.findall(r"(?m)^## (\S+)", changelog)[1])
+    """Return the latest release before the working tree.
+
+    The changelog's first section describes the working tree, unless ``COMMITS`` already lists that version.
+    """
+    first, second, *_ = re.findall(r"(?m)^## (\S+)", changelog)
+    return str(first if first in COMMITS else second)

@@ -8,6 +8,7 @@ from tests.compatibility.previous.__main__ import run_tests
 from tests.compatibility.previous.checkout import repair_imports
 from tests.compatibility.previous.internals import find_internal_tests
 from tests.compatibility.previous.releases import Difference, Release, find_previous_version, load_release
+from tests.kit.earlier_versions import COMMITS
 
 MODULES = {"trioquorum.client", "trioquorum.client.blocking", "trioquorum.client.core", "trioquorum.old"}
 
@@ -71,9 +72,13 @@ def test_difference_quotes_a_later_section_of_the_changelog(quotation, is_found)
     assert (list(release.check_quotations(CHANGELOG)) == []) is is_found
 
 
-def test_previous_release_is_the_second_section_and_defaults_to_its_tag():
-    assert find_previous_version(CHANGELOG) == find_previous_version(CHANGELOG.replace("Unreleased", "0.3.0"))
-    assert load_release(find_previous_version(CHANGELOG)).commit == "9db0a88a"
+@pytest.mark.parametrize(("first", "previous"), [("Unreleased", "0.2.0"), ("99.0.0", "0.2.0"), ("0.3.0", "0.3.0")])
+def test_previous_release_is_the_latest_before_the_working_tree(first, previous):
+    assert find_previous_version(CHANGELOG.replace("Unreleased", first)) == previous
+
+
+def test_commit_of_a_release_defaults_to_its_tag():
+    assert load_release("0.2.0").commit == COMMITS["0.2.0"]
     assert load_release("99.0.0").commit == "v99.0.0"
 
 
