@@ -182,7 +182,7 @@ class _Unpinned:
 
 
 def _default(value: object, *, hidden: bool) -> object:
-    is_literal = value is None or type(value) in (bool, int, str, bytes)
+    is_literal = value is None or (isinstance(value, int | str | bytes) and not isinstance(value, Enum))
     return value if value is inspect.Parameter.empty or (is_literal and not hidden) else _Unpinned()
 
 

@@ -23,8 +23,14 @@ from trioquorum.process.trio_thread import TrioThread
 from trioquorum.runtime.green_threads import refuse_green_threads
 from trioquorum.transport import Address
 
-LOCAL: Final = f"{STANDALONE_CLIENT.host}:{STANDALONE_CLIENT.port}"
-"""The default of ``client``. It is compared by identity, because a caller may pass the same address."""
+
+class _DefaultAddress(str):
+    """The type of the sentinel for an omitted ``client``. Unlike a given address, it yields to a configuration's."""
+
+    __slots__ = ()
+
+
+LOCAL: Final = _DefaultAddress(f"{STANDALONE_CLIENT.host}:{STANDALONE_CLIENT.port}")
 
 Source = ServerConfig | str | PathLike[str]
 """The data directory of a standalone server, or a complete configuration."""
@@ -177,7 +183,7 @@ def _configuration(source: Source, client: str, settings: Mapping[str, Any]) -> 
             f"the client address {client!r} has no host; pass '127.0.0.1:{str(client).removeprefix(':')}'"
         )
     if isinstance(source, ServerConfig):
-        if client is LOCAL and not settings:
+        if isinstance(client, _DefaultAddress) and not settings:
             return source
         given = dict(settings)
         for name, keys in settings.items():
@@ -188,7 +194,7 @@ def _configuration(source: Source, client: str, settings: Mapping[str, Any]) -> 
         raise ConfigError(f"{folder} is a file; pass a data directory, or load the file with trioquorum.config")
     else:
         fields = {"my_id": 0, "peers": (), "data_dir": folder, "data_log_dir": folder} | parse_tables(settings).fields()
-    if client is not LOCAL or not isinstance(source, ServerConfig):
+    if not isinstance(client, _DefaultAddress) or not isinstance(source, ServerConfig):
         scheme = "tcp" if fields["tls"] is None or fields["tls"].port_unification else "tls"
         fields["client_addresses"] = (Address.parse(client if "://" in client else f"{scheme}://{client}"),)
     config = ServerConfig(**fields)
