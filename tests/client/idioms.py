@@ -11,6 +11,7 @@ import json
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ import anyio
 from tests.client.cells import EXCLUSIVE, Api, run_on, run_without_suspending
 from trioquorum.client import ConnectionLoss, RequestFailed, RequestTimeoutError, connect_tcp
 from trioquorum.client.recipes import LockHandle
+from trioquorum.client.recipes.handles import get_hold
 
 STEP_S = 0.1
 
@@ -39,6 +41,8 @@ class Term:
     """The terms that had not ended when this one began."""
     zxids: list = field(default_factory=list)
     steps: int = 0
+    late_steps: int = 0
+    """The steps of a background task after the loss."""
     is_cleaned: bool = False
     is_checkpointed: bool = False
     has_ended: bool = False
@@ -66,6 +70,18 @@ class Term:
                 self.handle.check()
             with suppress(ConnectionLoss, RequestTimeoutError):
                 await self.write()
+
+    async def compute(self):
+        """Pause, and keep the loop busy if the lease is about to lapse, so that the client's timer fires late."""
+        await self.pause()
+        lease = get_hold(self.handle).lease
+        if 0 < lease.expires_at - lease.clock() < 2 * STEP_S:
+            time.sleep(2 * STEP_S)  # noqa: ASYNC251
+
+    async def count_late_steps(self):
+        while True:
+            await asyncio.sleep(STEP_S)
+            self.late_steps += bool(get_hold(self.handle).reason)
 
     async def repeat(self, step):
         """Write after each ``step()``, and ignore refusals, so that only a cancellation ends the loop."""
@@ -206,6 +222,55 @@ async def catch_then_clean_up(term):
         raise asyncio.CancelledError  # A queue entry is consumed unless the program's own cancellation propagates.
 
 
+async def run_in_gather(body, *children):
+    await asyncio.gather(body(), *(child() for child in children))
+
+
+async def run_in_asyncio_group(body, *children):
+    async with asyncio.TaskGroup() as tasks:
+        for child in children:
+            tasks.create_task(child())
+        await body()
+
+
+async def run_in_anyio_group(body, *children):
+    async with anyio.create_task_group() as tasks:
+        for child in children:
+            tasks.start_soon(child)
+        await body()
+
+
+async def computing_child(run_together, term):
+    async def child():
+        while True:
+            await term.compute()
+            term.handle.check()
+
+    try:
+        await run_together(term.work, child, term.count_late_steps)
+    finally:
+        await term.clean_up()  # noqa: ASYNC102
+
+
+async def computing_body(run_together, term):
+    async def body():
+        while not term.handle.lost:
+            await term.compute()
+
+    try:
+        await run_together(body, term.work, term.count_late_steps)
+    finally:
+        await term.clean_up()  # noqa: ASYNC102
+
+
+GROUPINGS = {"gather": run_in_gather, "asyncio group": run_in_asyncio_group, "anyio group": run_in_anyio_group}
+COMPUTING_STYLES = {
+    f"computing {part} in {grouping}": partial(style, run_together)
+    for part, style in (("child", computing_child), ("body", computing_body))
+    for grouping, run_together in GROUPINGS.items()
+}
+"""Styles in which one task sees a lapsed lease before the client's timer does, while other tasks work."""
+
 ASYNCIO_STYLES = {
     "wait_for": wait_for,
     "cancelled helper": cancelled_helper,
@@ -228,7 +293,8 @@ class Instance:
     """A program with one client, which runs each recipe again whenever it has lost it."""
 
     def __init__(self, name, style, terms):
-        self.name, self.style, self.terms = name, (STYLES | ASYNC_STYLES | ASYNCIO_STYLES)[style], terms
+        self.name, self.terms = name, terms
+        self.style = (STYLES | ASYNC_STYLES | ASYNCIO_STYLES | COMPUTING_STYLES)[style]
         self.stopped, self.elections, self.cancels, self.errors = set(), {}, {}, []
         self.commands, self.unblocked = [], threading.Event()
         self.unblocked.set()

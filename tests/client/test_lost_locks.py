@@ -13,7 +13,7 @@ from itertools import product
 import pytest
 
 from tests.client.cells import EXCLUSIVE, QUEUES
-from tests.client.idioms import ASYNC_STYLES, ASYNCIO_STYLES, STYLES, Instance, InstanceProcess
+from tests.client.idioms import ASYNC_STYLES, ASYNCIO_STYLES, COMPUTING_STYLES, STYLES, Instance, InstanceProcess
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import blocking
@@ -67,12 +67,14 @@ CASES = [
     *product(("threads", "trio", *ASYNCIO_LOOPS), STYLES, EVENTS),
     *product(("trio", *ASYNCIO_LOOPS), ASYNC_STYLES, EVENTS),
     *product(ASYNCIO_LOOPS, ASYNCIO_STYLES, EVENTS),
+    *product(ASYNCIO_LOOPS, COMPUTING_STYLES, ("outage", "blocked loop")),
 ]
 IN_CI = [
     ("asyncio", "finally", "handover"),
     ("asyncio", "task group", "expiry"),
     ("asyncio", "failing child", "outage"),
     ("asyncio", "checks its handle", "blocked loop"),
+    ("asyncio", "computing child in gather", "outage"),
     ("asyncio", "wait_for", STALLS[-1]),
     ("threads", "logging loop", "outage"),
     ("threads", "ignores its handle", "handover"),
@@ -124,6 +126,7 @@ def test_work_stops_cleanly_and_one_instance_continues(backend, style, event):
 
     for recipe, found in terms.items():
         assert all(term.is_cleaned for term in found), recipe
+        assert all(term.late_steps <= 2 for term in found), f"a child task of {recipe} continued after the loss"
         tokens = [token for _, token in sorted((z, term.handle.fencing_token) for term in found for z in term.zxids)]
         assert tokens == sorted(tokens), f"a former holder of {recipe} wrote after its successor"
         # A forced expiry or a stall gives the holder no warning, and code that only logs its loss does not stop.

@@ -1,0 +1,302 @@
+"""Child tasks on asyncio, when a task that computes sees the loss of a lock before the client's timer does.
+
+Each row of the manual's table of idioms runs here. Virtual time makes the times exact.
+"""
+
+import asyncio
+import math
+import sys
+from contextlib import suppress
+from functools import partial
+
+import anyio
+import pytest
+
+from tests.client.idioms import GROUPINGS, run_in_anyio_group, run_in_asyncio_group, run_in_gather
+from tests.client.kit import run
+from tests.project.docs.pages import read
+from trioquorum.client import SessionExpiredError
+from trioquorum.client.lease import Lease
+from trioquorum.client.loss import Hold
+from trioquorum.client.recipes import LockHandle
+from trioquorum.client.recipes.places import while_held
+
+TIMEOUT_S = 10
+LOSS_AT_S = 1
+STEP_S = 0.1
+
+
+class Program:
+    """The parts from which a test builds the code under a lock."""
+
+    def __init__(self, handle):
+        self.handle, self.stopped_at, self.is_cleaned, self.tasks = handle, LOSS_AT_S, False, []
+
+    async def compute(self):
+        """Return at the moment at which the lease lapses."""
+        await asyncio.sleep(LOSS_AT_S)
+
+    async def check(self):
+        await self.compute()
+        self.handle.check()
+
+    async def poll(self):
+        while not self.handle.lost:
+            await self.compute()
+
+    async def work(self):
+        self.stopped_at = math.inf
+        try:
+            await anyio.sleep_forever()
+        finally:
+            self.stopped_at = anyio.current_time()
+
+    async def swallow_and_work(self):
+        with suppress(asyncio.CancelledError):
+            await anyio.sleep_forever()
+        await self.work()
+
+    async def clean_up(self):
+        await asyncio.sleep(5 * STEP_S)
+        self.is_cleaned = True
+
+    def start(self, function):
+        self.tasks.append(asyncio.create_task(function()))
+        return self.tasks[-1]
+
+
+def play(body, timer_delay_s=0.001):
+    """Run ``body(program)`` under a lock. Return how long the work outlived the lock, and whether cleanup completed."""
+    results = []
+
+    async def hold(program):
+        with pytest.raises(SessionExpiredError):
+            async with while_held(program.handle):
+                await body(program)
+
+    async def main():
+        loop, handle = asyncio.get_running_loop(), LockHandle("/lock/holder", 1)
+        handle._hold = Hold(lease := Lease(loop.time))
+        lease.timeout_s, lease.expires_at = TIMEOUT_S, LOSS_AT_S
+        loop.call_at(LOSS_AT_S + timer_delay_s, handle._hold.lose, "lost")
+        holder = asyncio.create_task(hold(program := Program(handle)))
+        await asyncio.sleep(5 * TIMEOUT_S)
+        results.extend((round(program.stopped_at - LOSS_AT_S, 2), program.is_cleaned))
+        if holder.done():
+            holder.result()
+
+    run("asyncio", main)
+    return tuple(results)
+
+
+async def poll_and_work(p):
+    await p.poll()
+    await p.work()
+
+
+async def catch_and_work(p):
+    with suppress(SessionExpiredError):
+        await p.check()
+    await p.work()
+
+
+async def start_and_forget(p):
+    p.start(p.work)
+    await p.check()
+
+
+async def iterate_as_completed(p):
+    for each in asyncio.as_completed([p.start(p.work)]):
+        await each
+
+
+async def poll_in_group(run_together, p):
+    await run_together(p.poll, p.work)
+
+
+async def check_in_child(run_together, p):
+    await run_together(anyio.sleep_forever, p.check, p.work)
+
+
+GROUPS = (run_in_asyncio_group, run_in_anyio_group)
+IDIOMS = {
+    "a plain `await`, also of a task or through `wait_for`": [
+        Program.work,
+        lambda p: p.start(p.work),
+        lambda p: asyncio.wait_for(p.work(), 100),
+    ],
+    "a child of asyncio's or AnyIO's `TaskGroup`": [partial(check_in_child, each) for each in GROUPS],
+    "a child of a group whose body is `while not handle.lost`": [
+        *(partial(poll_in_group, each) for each in GROUPS),
+        lambda p: run_in_asyncio_group(p.poll, partial(run_in_asyncio_group, p.poll, p.work)),
+    ],
+    "a child of `gather`": [
+        partial(check_in_child, run_in_gather),
+        partial(poll_in_group, run_in_gather),
+        lambda p: asyncio.gather(p.check(), p.work(), return_exceptions=True),
+        lambda p: asyncio.gather(run_in_asyncio_group(anyio.sleep_forever, p.check), p.work()),
+        lambda p: asyncio.gather(asyncio.wait_for(p.check(), 100), p.work()),
+        lambda p: asyncio.wait_for(asyncio.gather(p.check(), p.work()), 100),
+        lambda p: p.start(partial(run_in_gather, p.check, p.work)),
+        lambda p: run_in_asyncio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
+        lambda p: run_in_anyio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
+    ],
+    "code that continues after it has seen the loss, and its child tasks": [
+        poll_and_work,
+        catch_and_work,
+        lambda p: run_in_asyncio_group(partial(poll_and_work, p), p.work),
+    ],
+    "code that swallows the `CancelledError`, also in a `TaskGroup`": [
+        Program.swallow_and_work,
+        lambda p: run_in_asyncio_group(anyio.sleep_forever, p.swallow_and_work),
+    ],
+    "a child of `gather` that swallows the `CancelledError`": [lambda p: run_in_gather(p.check, p.swallow_and_work)],
+    "on Python 3.11, code inside `wait_for` that swallows the `CancelledError`": [
+        lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
+    ]
+    * (sys.version_info < (3, 12)),
+    "a bare `create_task`, also with `asyncio.wait` or `as_completed`": [
+        start_and_forget,
+        lambda p: asyncio.wait([p.start(p.work)]),
+        iterate_as_completed,
+    ],
+    "code inside `asyncio.shield`": [lambda p: asyncio.shield(p.start(p.work))],
+}
+DELAYS_S = {"stopped at once": 0, "stopped within a session timeout": TIMEOUT_S, "yours to stop": math.inf}
+
+
+def read_table():
+    rows = [line[2:].split(" | ") for line in read("ops/docs/async.md").splitlines() if line.startswith("| ")]
+    return {idiom: result for idiom, result, _ in rows[1:]}
+
+
+@pytest.mark.completeness
+def test_every_idiom_of_the_manual_has_a_program():
+    assert list(read_table()) == list(IDIOMS)
+
+
+@pytest.mark.parametrize(("idiom", "body"), [(idiom, body) for idiom, bodies in IDIOMS.items() for body in bodies])
+def test_idiom_stops_as_the_manual_says(idiom, body):
+    delays_s = [play(body, timer_delay_s)[0] for timer_delay_s in (-0.001, 0.001)]
+    assert max(delays_s) == DELAYS_S[read_table()[idiom]]
+
+
+async def finally_after(body, p):
+    try:
+        await body(p)
+    finally:
+        await p.clean_up()  # noqa: ASYNC102
+
+
+@pytest.mark.parametrize("grouping", GROUPINGS)
+@pytest.mark.parametrize("trigger", [check_in_child, poll_in_group])
+def test_children_stop_and_the_cleanup_after_them_completes(trigger, grouping):
+    assert play(partial(finally_after, partial(trigger, GROUPINGS[grouping]))) == (0, True)
+
+
+async def handler_after_gather(p):
+    try:
+        await asyncio.gather(p.check(), p.work())
+    except SessionExpiredError:
+        await p.clean_up()
+
+
+async def handler_after_wait(p):
+    done, pending = await asyncio.wait([p.start(p.check), p.start(p.work)], return_when=asyncio.FIRST_EXCEPTION)
+    pending.pop().cancel()
+    try:
+        done.pop().result()
+    except SessionExpiredError:
+        await p.clean_up()
+
+
+async def handler_after_shield(p):
+    try:
+        await asyncio.shield(p.check())
+    except SessionExpiredError:
+        await p.clean_up()
+
+
+async def monitor_wakes_the_holder(p):
+    async def monitor():
+        await p.poll()
+        stop.set()
+
+    stop = asyncio.Event()
+    p.start(monitor)
+    await stop.wait()
+    if p.handle.lost:
+        await p.clean_up()
+
+
+async def polling_child_returns(p):
+    await p.start(p.poll)
+    if p.handle.lost:
+        await p.clean_up()
+
+
+async def child_has_seen_the_loss_too(p):
+    async def child():
+        await stop.wait()
+        if p.handle.lost:
+            await p.clean_up()
+
+    stop = asyncio.Event()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(child())
+        await p.poll()
+        stop.set()
+        await asyncio.sleep(STEP_S)
+
+
+async def body_cancels_a_shielded_child(p):
+    async def child():
+        with anyio.CancelScope(shield=True):
+            await stop.wait()
+            await asyncio.sleep(STEP_S)
+
+    stop = asyncio.Event()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(child)
+        await p.poll()
+        stop.set()
+        tasks.cancel_scope.cancel()
+    await p.clean_up()
+
+
+async def body_cancels_its_child(p):
+    async with asyncio.TaskGroup() as tasks:
+        child = tasks.create_task(finally_after(Program.work, p))
+        await p.poll()
+        child.cancel()
+
+
+async def cleanup_in_a_new_group(p):
+    await p.poll()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(p.clean_up())
+
+
+async def cleanup_in_gather_reads_the_handle(p):
+    await p.poll()
+    await asyncio.gather(p.poll(), p.clean_up())
+
+
+CLEANUPS = [
+    handler_after_gather,
+    handler_after_wait,
+    handler_after_shield,
+    monitor_wakes_the_holder,
+    polling_child_returns,
+    child_has_seen_the_loss_too,
+    body_cancels_a_shielded_child,
+    body_cancels_its_child,
+    cleanup_in_a_new_group,
+    cleanup_in_gather_reads_the_handle,
+]
+
+
+@pytest.mark.parametrize("body", CLEANUPS)
+def test_a_program_that_reacts_to_the_loss_completes_its_cleanup(body):
+    _, is_cleaned = play(body)
+    assert is_cleaned
