@@ -5,7 +5,7 @@ A client also follows the ensemble's member list, so that it survives the replac
 
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType
@@ -29,7 +29,9 @@ from trioquorum.client.servers import (
 )
 from trioquorum.client.session import Dial, Observer, Session
 from trioquorum.client.tasks import beside
+from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import ConfigError, RequestFailed
+from trioquorum.wire.records import Acl
 from trioquorum.wire.sasl import DigestClient
 
 FIRST_CHECK_S: Final = 1.0
@@ -146,6 +148,7 @@ def connect(
     renew: bool | None = False,
     wait: bool = True,
     request_bytes_max: int = REQUEST_BYTES_MAX,
+    default_acl: Sequence[Acl] | None = None,
 ) -> Connection:
     """Open a client like ``connect_tcp``, from ``dials``: one async function per server, which opens a stream to it.
 
@@ -182,6 +185,7 @@ def connect(
         login=login,
         renew=renew,
         request_bytes_max=request_bytes_max,
+        default_acl=OPEN_ACL if default_acl is None else _validate_default_acl(default_acl),
     )
     return Connection(session, parse_chroot(chroot), connect_timeout_ms, follow=isinstance(dials[0], Server), wait=wait)
 
@@ -200,6 +204,7 @@ def connect_tcp(
     renew: bool | None = None,
     wait: bool = True,
     request_bytes_max: int = REQUEST_BYTES_MAX,
+    default_acl: Sequence[Acl] | None = None,
 ) -> Connection:
     """Open an async client, whose session is closed when the block ends.
 
@@ -236,9 +241,12 @@ def connect_tcp(
         renew: True always starts a new session when the session expires, and False never does. See above for None.
         wait: With False, the block starts at once and the client connects in the background.
         request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
+        default_acl: The ACL of every znode that a call or recipe creates without an ``acl`` of its own, including
+            parents. Existing znodes keep theirs. By default, everyone may do everything.
 
     Raises:
-        ConfigError: ``hosts`` is not a valid connect string, or ``tls`` is not an SSL context.
+        ConfigError: ``hosts`` is not a valid connect string, ``tls`` is not an SSL context, or ``default_acl`` is not
+            a list of ``Acl`` entries.
         ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
     if tls and not hasattr(tls, "wrap_bio"):  # Not isinstance: libraries such as truststore replace the class.
@@ -256,7 +264,15 @@ def connect_tcp(
         renew=renew,
         wait=wait,
         request_bytes_max=request_bytes_max,
+        default_acl=default_acl,
     )
+
+
+def _validate_default_acl(acl: object) -> tuple[Acl, ...]:
+    if not (isinstance(acl, Sequence) and acl and all(isinstance(each, Acl) for each in acl)):
+        example = '[Acl(Perm.ALL, "auth", "")]'
+        raise ConfigError(f"default_acl must be a list of at least one trioquorum.client.Acl, like {example}")
+    return tuple(acl)
 
 
 def _login(user: str, password: str) -> DigestClient:

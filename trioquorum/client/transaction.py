@@ -70,9 +70,11 @@ class Transaction:
         send: Callable[[bytes], Awaitable[list[Result | Code]]],
         chroot: Chroot = NO_CHROOT,
         note: Callable[[Kind], object] = lambda _: None,
+        default_acl: Sequence[Acl] = OPEN_ACL,
     ) -> None:
         self._send = send
         self._record_ephemeral = note
+        self._default_acl = default_acl
         self._chroot = chroot
         self._parts: list[bytes] = []
         self._paths: list[str] = []
@@ -101,7 +103,7 @@ class Transaction:
         kind = Kind(ephemeral, sequence, container, ttl_ms)
         self._record_ephemeral(kind)
         full = self._server_path(path, numbered=sequence)
-        return self._add(full, *create_request(full, data, acl, kind))
+        return self._add(full, *create_request(full, data, self._default_acl if acl is None else acl, kind))
 
     def delete(self, path: str, version: int = -1) -> Self:
         """Add a delete."""

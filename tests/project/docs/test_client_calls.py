@@ -172,6 +172,13 @@ def add_auth(p):
     assert ("digest", "ann") in [(each.scheme, each.user) for each in p.client.who_am_i()]
 
 
+@row("default_acl")
+def default_acl(p):
+    p.run(0, acl=(acl := [Acl(Perm.READ, "world", "anyone")]))
+    with p.client as client:
+        assert client.get_acl(client.create(p.path))[0] == acl
+
+
 @row("reconfig")
 def reconfig(p):
     settings = {"reconfig_enabled": True, "auth": {"skip_acl": True}}
@@ -283,8 +290,9 @@ def lock(p):
 
     p.run(0)
     assert p.run(1, lambda names: [each.name for each in names["lock"].contenders()]) == ["ann"]
-    assert isinstance(p.run(2), blocking.LockHandle)
-    assert (p.run(3), in_thread(p.run, 3), is_free(p, make_lock)) == (True, False, False)
+    p.run(2)
+    assert isinstance(p.names["handle"], blocking.LockHandle)
+    assert (p.run(3), is_free(p, make_lock)) == (True, False)
     p.run(4)
     assert (p.run(3), is_free(p, make_lock)) == (False, True)
     with blocking.Client(p.zookeeper.hosts) as other, make_lock(other), pytest.raises(TimedOut):

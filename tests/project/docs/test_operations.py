@@ -323,6 +323,9 @@ def require_password(reader):
     reader.restart_all()
     reader.replay("echo sasl")
     reader.replay("trioquorum acl /hello")
+    reader.run_program("private_queue")
+    as_admin = "--tls-authority ca.pem --auth-file admin.login"
+    assert reader.servers[0].run(f"trioquorum acl /invoices/entries {as_admin}").split() == ["sasl:billing:rwcda"]
     reader.replay("trioquorum acl / ")
     use_restricted_znode(reader.servers[0])
     assert reader.run_program("login_client") == "b'world'\n"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, update_wrapper
 from types import TracebackType
@@ -22,7 +22,7 @@ from trioquorum.client.transaction import ReadResult, Reads as AsyncReads, Resul
 from trioquorum.client.watches import Watcher
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.runtime.missing_attributes import look_up_or_raise
-from trioquorum.wire.records import Op
+from trioquorum.wire.records import Acl, Op
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -77,6 +77,7 @@ class Client:
         renew: bool | None = None,
         wait: bool = True,
         request_bytes_max: int = REQUEST_BYTES_MAX,
+        default_acl: Sequence[Acl] | None = None,
     ) -> None:
         connect = partial(
             connect_tcp,
@@ -89,6 +90,7 @@ class Client:
             tls=tls,
             renew=renew,
             request_bytes_max=request_bytes_max,
+            default_acl=default_acl,
         )
         self._shared = SharedClient(connect, on_state, wait=wait)
         self._view: Callable[[AsyncClient], AsyncClient] = lambda client: client
@@ -211,7 +213,7 @@ class Client:
     def transaction(self) -> Transaction:
         """Start a transaction: several writes that succeed or fail together."""
         client = self._direct_client
-        return Transaction(client._commit, client._chroot, client._record_ephemeral)
+        return Transaction(client._commit, client._chroot, client._record_ephemeral, client.shared_session.default_acl)
 
     def reads(self) -> Reads:
         """Start a batch of reads that is sent as one request."""

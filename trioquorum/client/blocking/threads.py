@@ -394,6 +394,7 @@ class _DirectSession:
     def __init__(self, session: Session, thread: ClientThread) -> None:
         self._session = session
         self._thread = thread
+        self.default_acl = session.default_acl
 
     @property
     def owns_nodes(self) -> bool:
