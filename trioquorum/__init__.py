@@ -20,11 +20,13 @@ __all__ = ["Server", "__version__", "cluster", "serve"]
 _MODULES = {"Server": "server", "serve": "server", "cluster": "cluster"}
 
 
-def __getattr__(name: str) -> object:
-    """Import the public names lazily: most programs need only one subpackage."""
-    if name not in _MODULES:
-        raise import_module("trioquorum.runtime.misplaced_names").missing_name_error(__name__, name)
-    import_module("trioquorum.runtime.green_threads").refuse_green_threads("the embedded server")
-    value: object = getattr(import_module(f"trioquorum.embedding.{_MODULES[name]}"), name)
-    globals()[name] = value
-    return value
+if not TYPE_CHECKING:  # A type checker would accept every name.
+
+    def __getattr__(name: str) -> object:
+        """Import the public names lazily: most programs need only one subpackage."""
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        import_module("trioquorum.runtime.green_threads").refuse_green_threads("the embedded server")
+        value: object = getattr(import_module(f"trioquorum.embedding.{_MODULES[name]}"), name)
+        globals()[name] = value
+        return value

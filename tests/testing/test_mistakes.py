@@ -10,7 +10,6 @@ import trio
 import trioquorum
 from trioquorum.client import Client, blocking
 from trioquorum.errors import ConfigError
-from trioquorum.runtime.misplaced_names import HOMES
 from trioquorum.testing import ZooKeeper, open_ensemble
 from trioquorum.testing.pytest_plugin import _async_client
 from trioquorum_transports.memory import MemoryNetwork
@@ -120,10 +119,6 @@ async def test_real_time_fixture_refuses_the_autojump_clock(autojump_clock):
 
 
 @pytest.mark.parametrize("module", ["trioquorum", "trioquorum.testing"])
-def test_import_from_the_wrong_module_names_the_right_one(module):
-    for name, home in HOMES.items():
-        assert hasattr(import_module(home), name)
-        if home != module:
-            assert not hasattr(import_module(module), name)
-            with pytest.raises(ImportError, match=f"from {home} import {name}"):
-                exec(f"from {module} import {name}")  # noqa: S102
+def test_a_missing_name_raises_the_usual_error(module):
+    with pytest.raises(AttributeError, match=f"^module '{module}' has no attribute 'Client'$"):
+        _ = import_module(module).Client
