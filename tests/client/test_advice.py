@@ -8,8 +8,10 @@ import pytest
 
 from trioquorum.client import Client as AsyncClient, advice, blocking, connect_tcp, recipes
 from trioquorum.client.callbacks import LOGGER, call_logged
-from trioquorum.errors import ConfigError, ConnectFailed, RequestFailed
+from trioquorum.config import Settings
+from trioquorum.errors import Code, ConfigError, ConnectFailed, RequestFailed
 from trioquorum.testing import ZooKeeper, open_ensemble
+from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork
 
 
@@ -42,6 +44,7 @@ def test_wrong_arguments_list_the_parameters(call, note):
 def test_decorated_functions_keep_their_signatures():
     assert "session_timeout_ms" in inspect.signature(blocking.Client).parameters
     assert "session_timeout_ms" in inspect.signature(connect_tcp).parameters
+    assert "session_timeout_ms" in inspect.getfullargspec(blocking.Client).kwonlyargs
 
 
 @pytest.mark.parametrize("hosts", [["127.0.0.1:2181"], ("127.0.0.1", 2181), 2181, None])
@@ -70,16 +73,23 @@ def test_blocking_call_lists_its_parameters_only_if_they_do_not_match():
         (lambda it: it.create("/a"), "NODEEXISTS: /a", r"ensure\(path\)"),
         (lambda it: it.set("/x", b""), "NONODE: /x", r"create\(path, data\)"),
         (lambda it: it.delete("/a"), "NOTEMPTY: /a", "recursive=True"),
+        (lambda it: it.create("/\U0001f600"), "BADARGUMENTS: /\U0001f600", "emoji"),
+        (lambda it: it.create("/x", ttl_ms=2**40), "BADARGUMENTS: /x", "ttl_ms must be between"),
     ],
 )
 async def test_refused_write_names_the_alternative(autojump_clock, call, message, note):
-    async with open_ensemble(MemoryNetwork(), peers=1) as ensemble:
+    async with open_ensemble(MemoryNetwork(), peers=1, settings=Settings(extended_types_enabled=True)) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client(1) as client:
             await client.create("/a/b", parents=True)
             with pytest.raises(RequestFailed, match=note) as caught:
                 await call(client)
             assert str(caught.value) == message
+
+
+@pytest.mark.parametrize("op", [Op.CREATE, Op.SET_DATA, Op.MULTI])
+def test_system_error_of_a_write_names_its_usual_causes(op):
+    assert "memory or disk space" in advice.add_refusal_advice(RequestFailed(Code.SYSTEMERROR), op).__notes__[0]
 
 
 @pytest.mark.realtime

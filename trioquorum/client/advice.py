@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Final, ParamSpec, TypeVar
 
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.wire.records import Op
+from trioquorum.wire.records import TTL_MS_MAX, Op
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,11 +56,18 @@ _KEYWORDS: Final = {
 
 _CREATES: Final = (Op.CREATE, Op.CREATE2, Op.CREATE_CONTAINER, Op.CREATE_TTL)
 
+_PATH_RULE: Final = (
+    "A path cannot contain control characters, private-use characters, or emoji and others above U+FFEF."
+)
+_WRITES_REFUSED: Final = "Servers refuse writes when they are low on memory or disk space; run `trioquorum status`."
+
 _REFUSALS: Final[dict[tuple[int, Code], str]] = {
     **{(op, Code.NONODE): "The parent does not exist; create(..., parents=True) creates it." for op in _CREATES},
     **{(op, Code.NODEEXISTS): "If the znode is persistent, use set(path, data) or ensure(path)." for op in _CREATES},
     (Op.SET_DATA, Code.NONODE): "set changes only an existing znode; create(path, data) makes a new one.",
     (Op.DELETE, Code.NOTEMPTY): "The znode has children; delete(path, recursive=True) deletes them too.",
+    (Op.CREATE_TTL, Code.BADARGUMENTS): f"ttl_ms must be between 1 and {TTL_MS_MAX}.",
+    **{(op, Code.SYSTEMERROR): _WRITES_REFUSED for op in (*_CREATES, Op.SET_DATA, Op.SET_ACL, Op.MULTI)},
 }
 
 
@@ -68,6 +75,8 @@ def add_refusal_advice(error: RequestFailed, op: int) -> RequestFailed:
     """Add a note to ``error`` if there is a usual way to avoid it in the operation ``op``, and return it."""
     if advice := _REFUSALS.get((op, error.code)):
         error.add_note(advice)
+    if error.code is Code.BADARGUMENTS and not (error.path.isascii() and error.path.isprintable()):
+        error.add_note(_PATH_RULE)
     return error
 
 
@@ -106,4 +115,5 @@ def list_parameters_on_mismatch(function: Callable[P, T]) -> Callable[P, T]:
             add_argument_advice(error, function, options)
             raise
 
+    vars(call)["__signature__"] = inspect.signature(function)  # ``getfullargspec`` does not follow ``__wrapped__``.
     return call

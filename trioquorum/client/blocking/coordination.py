@@ -108,6 +108,9 @@ class Queue(_Recipe[recipes.Queue]):
         If the session expires, another consumer may get the entry while your ``with`` block is still running, because
         Python cannot cancel a thread. Check ``current_lock().lost`` during a long job.
 
+        Under a lock, leadership or partition item, a loss or a handover ends the wait with ``SessionExpiredError``,
+        unless ``timeout`` expires within a session timeout. Save your progress in a ``finally`` clause.
+
         Raises:
             TimedOut: ``timeout`` seconds have passed, and there is no unclaimed entry or the servers do not respond.
         """
