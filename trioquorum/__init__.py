@@ -13,6 +13,7 @@ TYPE_CHECKING = False  # Avoids importing typing: the CLI installs its signal ha
 if TYPE_CHECKING:
     from trioquorum.embedding.cluster import cluster as cluster
     from trioquorum.embedding.server import Server as Server, serve as serve
+    from trioquorum_transports import tcp as _tcp  # noqa: F401 - imported by name later, which PyInstaller cannot see
 
 __version__ = "0.3.0"
 __all__ = ["Server", "__version__", "cluster", "serve"]
