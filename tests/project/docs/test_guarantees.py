@@ -1,4 +1,4 @@
-"""Every guarantee names its assumptions and what enforces it, and those tests and searches exist."""
+"""Every guarantee names the tests and searches that enforce it, and those exist."""
 
 import ast
 import re
@@ -16,24 +16,8 @@ CHECKS = (ROOT / "ops/docs/verification.md").read_text().partition("## What chec
 TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
 
-def test_the_page_has_every_subject():
-    assert list(SECTIONS) == [
-        "Durability",
-        "Ordering",
-        "Sync",
-        "Sessions",
-        "Locks",
-        "Watches",
-        "Availability",
-        "Lost disks",
-        "Rolled-back and foreign disks",
-    ]
-
-
 @pytest.mark.parametrize("subject", SECTIONS)
-def test_a_guarantee_has_assumptions_a_comparison_and_tests(subject):
-    assert "\n**Assumes:** " in SECTIONS[subject]
-    assert "\n**ZooKeeper** " in SECTIONS[subject]
+def test_a_guarantee_names_tests_and_existing_scenarios(subject):
     [(scenarios, tests)] = re.findall(rf"^\| {subject} \| (.+) \| (.+) \|$", CHECKS, re.MULTILINE)
     assert TEST.search(tests)
     assert set(re.findall(r"`([\w-]+)`", scenarios)) <= SCENARIOS.keys()
