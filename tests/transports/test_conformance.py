@@ -3,7 +3,7 @@
 import gc
 import ssl
 import warnings
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import cache
 from importlib.metadata import entry_points
@@ -407,14 +407,21 @@ async def test_busy_link_does_not_starve_other_tasks(link: tuple[Link, Link]) ->
             await trio.lowlevel.checkpoint()
             turns += 1
 
+    async def count_turns(transfer: Callable[[Link, int, int], Awaitable[None]], end: Link) -> int:
+        before = turns
+        await transfer(end, 100, 10)
+        return turns - before
+
+    # Each batch fits into the link's buffer, so neither end has to wait, which would let the other task run anyway.
+    while_sending = while_receiving = 0
     async with trio.open_nursery() as nursery:
         nursery.start_soon(others)
-        await send_numbered(dialled, 1000, 10)
-        assert turns >= 10
-        turns = 0
-        await expect_numbered(accepted, 1000, 10)
-        assert turns >= 10
+        for _ in range(10):
+            while_sending += await count_turns(send_numbered, dialled)
+            while_receiving += await count_turns(expect_numbered, accepted)
         nursery.cancel_scope.cancel()
+    assert while_sending >= 10
+    assert while_receiving >= 10
 
 
 # Dialling and listening
