@@ -1,23 +1,8 @@
 """The transport interface: ordered links of whole frames between peers, by address scheme.
 
-A custom transport can be as short as this one, for peers that are connected through tunnels::
-
-    class Tunnels:
-        # tunnel://peer2:2888 is local port 2888, which an external tunnel forwards to that peer.
-        _tcp = Transports()["tcp"]
-
-        async def listen(self, address, *, frame_bytes_max):
-            return await self._tcp.listen(self._here(address), frame_bytes_max=frame_bytes_max)
-
-        async def connect(self, address, *, frame_bytes_max):
-            return await self._tcp.connect(self._here(address), frame_bytes_max=frame_bytes_max)
-
-        def _here(self, address):
-            return Address("tcp", LOOPBACK, address.port)
-
-To make a transport available, list its class in your package's entry-point group ``trioquorum.transports``. The entry's
-name is the scheme of its addresses, so ``tunnel = "package.module:Tunnels"`` handles ``tunnel://host:port``. The tests
-in ``tests/transports`` define how a transport must behave.
+A ``Transport`` opens a ``Listener`` or a ``Link``. Packages register their transports in the entry-point group
+``trioquorum.transports``, under the scheme of their addresses. ``ops/docs/api/transports.md`` has a complete example,
+and ``tests/transports/test_conformance.py`` checks the contracts below on every installed transport.
 """
 
 from collections.abc import Callable, Iterable
@@ -34,6 +19,7 @@ __all__ = [
     "Address",
     "Link",
     "Listener",
+    "NowaitLink",
     "PolledLink",
     "PromptLink",
     "Transport",
@@ -42,6 +28,7 @@ __all__ = [
 ]
 
 ENTRY_POINT_GROUP = "trioquorum.transports"
+"""The entry-point group in which packages register their transports."""
 
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_HOSTS: Final = frozenset((LOOPBACK, "::1", "localhost"))
@@ -120,27 +107,33 @@ class Link(Protocol):
     One task may send while another receives, but two tasks must not both send, or both receive, at the same time. A
     cancelled ``send`` may break the link, but never delivers part of a frame. A cancelled ``receive`` loses nothing.
 
-    Either end may close the link at any time. ``send`` and ``receive`` then raise ``LinkClosed`` at both ends, but
-    ``receive`` first returns the frames that had already arrived.
+    Either end may close the link at any time. ``send`` and ``receive`` then raise ``LinkClosed`` at both ends, also in
+    tasks that are already waiting. The end that closes discards the frames that it has not read. The other end first
+    receives the frames that had already arrived.
+
+    A task that calls ``send`` or ``receive`` in a loop must not starve other tasks, even if it never has to wait.
     """
 
     @property
     def remote(self) -> str:
-        """A human-readable description of the remote end."""
+        """The address of the remote end, with the transport's scheme, in a form that ``Address.parse`` accepts."""
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame; blocks while the remote end applies backpressure.
+        """Send one frame, which may be empty.
+
+        ``send`` returns once the frame is buffered, and blocks while the buffer is full because the remote end is not
+        reading. A link must buffer at least 100 frames of 50 bytes, and less than 32 MiB.
 
         Raises:
             LinkClosed: the link is closed.
-            LocalProtocolError: the frame exceeds the link's limit.
+            LocalProtocolError: the frame exceeds the link's limit; the link stays open.
         """
 
     async def receive(self) -> bytes:
         """Receive the next frame.
 
         Raises:
-            LinkClosed: the link is broken, or the remote end closed it.
+            LinkClosed: the link is broken, or either end closed it.
             PeerProtocolError: the remote end announced a frame over the limit; the link is closed.
         """
 
@@ -254,14 +247,17 @@ class Listener(Protocol):
         """The bound address, with the actual port if port 0 was requested."""
 
     async def accept(self) -> Link:
-        """Accept the next inbound link.
+        """Accept the oldest inbound link, even if the remote end has closed it since. Cancellation loses no link.
 
         Raises:
-            LinkClosed: the listener was closed.
+            LinkClosed: the listener was closed, before or during the call.
         """
 
     async def aclose(self) -> None:
-        """Stop accepting; links that were already accepted stay open. Idempotent."""
+        """Release the address, and close the links that were not accepted yet. Accepted links stay open.
+
+        Idempotent, and closes the listener even when cancelled.
+        """
 
 
 @runtime_checkable
@@ -278,14 +274,16 @@ class Transport(Protocol):
     """The implementation of one address scheme. ``frame_bytes_max`` limits the frame size in both directions."""
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> Listener:
-        """Listen on ``address``.
+        """Listen on ``address``. If its port is 0, the transport chooses the port.
 
         Raises:
             OSError: the address cannot be bound (in use, not local, or permission denied).
         """
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> Link:
-        """Connect to ``address``; the caller sets the timeout with a cancel scope.
+        """Connect to ``address``, without waiting for the listener's ``accept``.
+
+        The caller sets the timeout with a cancel scope.
 
         Raises:
             ConnectFailed: nothing is listening there, or the name does not resolve; ``CallRefused`` if rejected.

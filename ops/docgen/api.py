@@ -1,45 +1,200 @@
-"""Expands the lists of names in ``ops/docs/api`` into Sphinx directives.
+"""Writes the signatures and docstrings of the public API into the pages of ``ops/docs/api``.
 
-A list item that consists of a qualified name stands for the description of that object. A class includes the members,
-and a module the names, that no other item lists. The repository shows the lists, and the site shows the docstrings.
+Usage: ``python -m ops.docgen.api``, called by ``ops/generate``
+
+A page lists qualified names in a comment, and this script replaces the text from there to the closing comment::
+
+    <!-- ops/generate writes the docstrings of:
+    trioquorum.client.recipes.Lock
+    -->
+    <!-- end of docstrings -->
+
+A class includes the members, and a module the names, that no comment lists. A member that several classes share is
+described once, under the first of them. Async classes count as earlier than blocking ones, so the entry of a blocking
+class shows only its differences.
 """
 
-import ast
+import argparse
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from enum import Enum
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final
+
+import msgspec
 
 from ops.ci.interface import MODULES
 from ops.docgen.configuration import TABLES
+from ops.docgen.declarations import (
+    Alias,
+    Attribute,
+    Function,
+    Member,
+    declare,
+    read_constant,
+    read_constructor,
+    read_docstring,
+    read_function,
+    read_members,
+    to_blocking,
+)
+from ops.docgen.docstrings import to_markdown, wrap
 from trioquorum.events import Event
 
-PAGES: Final = Path(__file__).parents[1] / "docs/api"
-ENTRY: Final = re.compile(r"^- `(trioquorum[\w.]*)`$", re.MULTILINE)
+PAGES: Final = sorted((Path(__file__).parents[1] / "docs/api").glob("*.md"))
+REGION: Final = re.compile(
+    r"(?P<start><!-- ops/generate writes the docstrings of:\n(?P<names>.*?)-->).*?(?P<end><!-- end of docstrings -->)",
+    re.DOTALL,
+)
+CODE_WIDTH: Final = 100
 
-INTERNAL_MEMBERS: Final = frozenset(("through", "shared_session", "lead", "rise", "encode", "decode_from"))
+INTERNAL_MEMBERS: Final = frozenset(("through", "shared_session", "lead", "rise", "encode", "decode", "decode_from"))
 """Methods without a leading underscore that only other modules of the package call."""
 NOT_CONSTRUCTED: Final = re.compile(
-    r"trioquorum\.(client\.(Client|Connection)|embedding\..*|"
-    r".*\.(CachedCounter|Candidacy|Chroot|LockHandle|PartitionItem|Reads|Transaction|Tree))"
+    r"trioquorum\.(client\.(Client|Connection)|embedding\..*)|"
+    r".*\.(CachedCounter|Candidacy|Chroot|LockHandle|PartitionItem|Reads|Transaction|Tree)|"
+    r".*\.Memory(Ensemble|Peer|Link|Listener)"
 )
 """Matches the classes whose constructors are not shown, because programs get their instances from other calls."""
 
 
-def expand(text: str) -> str:
-    """Return the text of a page, with the directives of each listed object in place of its name."""
-    return ENTRY.sub(lambda entry: "\n\n".join(["```{eval-rst}", *_describe(entry[1]), "```\n"]), text)
+class PageWriter:
+    """Generates the regions of one page."""
+
+    def __init__(self, page: Path) -> None:
+        self._page = page
+
+    def render(self) -> str:
+        """Return the text of the page, with each region up to date."""
+        return REGION.sub(self._render_region, self._page.read_text("utf-8"))
+
+    def _render_region(self, region: re.Match[str]) -> str:
+        blocks = (block for name in region["names"].split() for block in self._describe(name))
+        return "\n\n".join([region["start"], *filter(None, blocks), region["end"]])
+
+    def _describe(self, name: str) -> Iterator[str]:
+        value, (parent, _, short) = resolve_name(name), name.rpartition(".")
+        if inspect.ismodule(value):
+            yield from self._describe_module(name)
+            return
+        yield f"### {_heading(name)}"
+        if inspect.isclass(value):
+            yield from self._describe_class(name, value)
+        elif inspect.isclass(owner := resolve_name(parent)):
+            method = read_members(owner)[short]
+            assert isinstance(method, Function), f"{name} is not a method"
+            yield from self._describe_function(method)
+        elif inspect.isroutine(value):
+            yield from self._describe_function(replace(read_function(value), name=name))
+            yield _describe_other_names(name)
+        else:
+            constant = read_constant(parent, short)
+            declaration = declare(name, constant.annotation, constant.value)
+            yield _code(name if len(declaration) > CODE_WIDTH or short == "__version__" else declaration)
+            yield from to_markdown(constant.doc, self._link)
+
+    def _describe_module(self, module: str) -> Iterator[str]:
+        names = _unlisted_names(module)
+        if names:
+            yield f"### Module `{module}`"
+        yield from to_markdown(read_docstring(import_module(module)), self._link)
+        events = [name for name in names if _event_tag(name)]
+        for name in names:
+            if name not in events:
+                yield from self._describe(name)
+        if events:
+            yield "### Event classes"
+            rows = (f"| {_spans(map(_short, [it, *_other_names(it)]))} | `{_event_tag(it)}` |" for it in events)
+            yield "\n".join(["| class | [log event](../log-events.md) |", "|---|---|", *rows])
+
+    def _describe_function(self, function: Function) -> Iterator[str]:
+        yield _code(_signature(function))
+        yield from to_markdown(function.doc, self._link)
+
+    def _describe_class(self, name: str, kind: type) -> Iterator[str]:
+        counterpart, arguments = _async_counterpart(name), _class_arguments(name)
+        same_arguments = bool(counterpart and arguments) and arguments == _class_arguments(counterpart)
+        if same_arguments:
+            yield _code(f"class {name}(...)  # the arguments of the async class")
+        else:
+            yield _code(_format_call(f"class {name}", arguments) if arguments else f"class {name}")
+        yield from to_markdown(read_docstring(kind), self._link)
+        yield _describe_other_names(name)
+        if table := next((table for table, (struct, _) in TABLES.items() if struct is kind), None):
+            yield f"The fields are the keys of [`[{table}]`](../configuration.md#{table})."
+        else:
+            yield from self._describe_members(name)
+
+    def _describe_members(self, name: str) -> Iterator[str]:
+        by_owner: dict[str, list[Member]] = {}
+        for member in _shown_members(name):
+            by_owner.setdefault(_find_owner(name, member), []).append(member)
+        own = by_owner.pop(name, [])
+        for owner, members in by_owner.items():
+            was_async = any(_members(owner)[each.name] != each for each in members)
+            names = _spans(each.name for each in members)
+            yield wrap(f"As in {self._link(owner)}{', but blocking' if was_async else ''}: {names}.")
+        if attributes := [self._describe_attribute(each) for each in own if isinstance(each, Attribute)]:
+            yield "Fields:" if issubclass(resolve_name(name), msgspec.Struct) else "Attributes:"
+            yield "\n".join(attributes).rstrip()
+        if aliases := [f"`{each.name}` for `{each.target}`" for each in own if isinstance(each, Alias)]:
+            yield wrap(f"Aliases: {', '.join(aliases)}.")
+        if pages := sorted({page for entry, page in entries().items() if entry.startswith(f"{name}.")}):
+            links = (f"[{page.read_text('utf-8').splitlines()[0].removeprefix('# ')}]({page.name})" for page in pages)
+            yield f"More methods are described under {' and '.join(links)}."
+        for method in own:
+            if isinstance(method, Function):
+                yield f"#### `{_label(name)}.{method.name}`"
+                yield from self._describe_function(self._abridge(name, method))
+
+    def _abridge(self, name: str, method: Function) -> Function:
+        """Replace the details of a docstring with a link, if an earlier class has the same docstring."""
+        summary, _, details = method.doc.partition("\n\n")
+        first = next(
+            it for it in _classes_on_page(name) if getattr(_members(it).get(method.name), "doc", "") == method.doc
+        )
+        return replace(method, doc=f"{summary} See {self._link(first)}.") if details and first != name else method
+
+    def _describe_attribute(self, attribute: Attribute) -> str:
+        declaration = f"`{declare(attribute.name, attribute.annotation, attribute.value)}`"
+        summary, *details = list(to_markdown(attribute.doc, self._link)) or [""]
+        item = wrap(f"{declaration}: {summary}" if summary else declaration, "- ")
+        return "\n\n".join([item, *(textwrap.indent(each, "  ") for each in details)]) + ("\n" if details else "")
+
+    def _link(self, name: str) -> str:
+        """Return a link to a qualified name or to one of trioquorum's exceptions. Other names become plain code."""
+        target = next((each for each in _locations() if name in (each, _short(each))), None)
+        if target is None:
+            return f"`{name}`"
+        page = _locations()[target]
+        anchor = re.sub(r"[^\w ]", "", _heading(target).lower()).replace(" ", "-")
+        return f"[`{_label(target)}`]({'' if page == self._page else page.name}#{anchor})"
+
+
+# Names, and where they are described
 
 
 @cache
-def entries() -> tuple[str, ...]:
-    """Return the names that the pages list."""
-    return tuple(name for page in sorted(PAGES.glob("*.md")) for name in ENTRY.findall(page.read_text("utf-8")))
+def entries() -> dict[str, Path]:
+    """Return the names that the pages list, each with its page."""
+    regions = ((page, region) for page in PAGES for region in REGION.finditer(page.read_text("utf-8")))
+    return {name: page for page, region in regions for name in region["names"].split()}
+
+
+@cache
+def _locations() -> dict[str, Path]:
+    """Return the page of each class, function and constant, including those that a listed module contributes."""
+    return {
+        name: page
+        for entry, page in entries().items()
+        for name in (_unlisted_names(entry) if inspect.ismodule(resolve_name(entry)) else [entry])
+    }
 
 
 @cache
@@ -47,152 +202,144 @@ def _public_names() -> dict[str, Any]:
     return {f"{it}.{name}": resolve_name(f"{it}:{name}") for it in MODULES for name in import_module(it).__all__}
 
 
-def _describe(name: str) -> Iterator[str]:
-    value, (parent, _, member) = resolve_name(name), name.rpartition(".")
-    yield ".. highlight:: python"
-    if inspect.ismodule(value):
-        yield f".. automodule:: {name}"
-        for each in value.__all__ if name in MODULES else ():
-            if _home(f"{name}.{each}") == f"{name}.{each}" and f"{name}.{each}" not in entries():
-                yield _object(name, each)
-    elif inspect.isclass(owner := resolve_name(parent)):
-        module, _, kind = parent.rpartition(".")
-        yield f".. currentmodule:: {module}\n\n{_member(parent, owner, member, prefix=f'{kind}.')}"
-    else:
-        yield f".. currentmodule:: {parent}\n\n{_object(parent, member)}"
+def _unlisted_names(module: str) -> list[str]:
+    names = (name for name in _public_names() if name.rpartition(".")[0] == module)
+    return [name for name in names if _home(name) == name and name not in entries()]
 
 
 def _other_names(name: str) -> list[str]:
     """Return the other public names of a class or function: its aliases, and its exports from other modules."""
     value = resolve_name(name)
-    is_named = inspect.isclass(value) or inspect.isfunction(value)
+    is_named = inspect.isclass(value) or inspect.isroutine(value)
     return [other for other, each in _public_names().items() if is_named and each is value and other != name]
 
 
 @cache
 def _home(name: str) -> str:
     """Return the name under which an object is described: a listed one, or else the name of its definition."""
-    own = f".{getattr(resolve_name(name), '__name__', '')}"
-    return min([name, *_other_names(name)], key=lambda it: (it not in entries(), not it.endswith(own), it))
+    own = getattr(resolve_name(name), "__name__", "")
+    return min([name, *_other_names(name)], key=lambda it: (it not in entries(), _short(it) != own, it))
 
 
-def _object(module: str, name: str) -> str:
-    value, path = resolve_name(f"{module}:{name}"), f"{module}.{name}"
-    if inspect.isclass(value) and issubclass(value, Event) and value.__struct_config__.tag != name:
-        return f".. py:class:: {name}\n\n   The event ``{value.__struct_config__.tag}``."
-    if inspect.isclass(value):
-        directive, body = _class(path, value)
-    elif inspect.isfunction(value):
-        directive, body = f".. autofunction:: {name}", []
-    elif re.search(rf'^{name}\b.*\n"""', inspect.getsource(import_module(module)), re.MULTILINE):
-        return f".. autodata:: {name}\n   :no-value:"
-    else:  # Autodoc would show the docstring of the value's type.
-        return f".. py:data:: {name}"
-    others = _other_names(path)
-    notes = [
-        f"{label} {', '.join(f'``{each}``' for each in names)}."
-        for label, names in (
-            ("Also available as", [it for it in others if it.endswith(f".{name}")]),
-            ("Older names, kept as aliases:", [it for it in others if not it.endswith(f".{name}")]),
-        )
-        if names
-    ]
-    return "\n\n".join([directive, *(textwrap.indent(each, "   ") for each in (*notes, *body))])
+def _short(name: str) -> str:
+    return name.rpartition(".")[2]
 
 
-def _class(path: str, kind: type) -> tuple[str, list[str]]:
-    """Return the directive of a class, and those of its methods and properties. Autodoc adds the attributes."""
-    name, members = path.rpartition(".")[2], _members(kind)
-    signature = "()" if NOT_CONSTRUCTED.fullmatch(path) else ""
-    options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(sorted({*members, *INTERNAL_MEMBERS}))}"]
-    if any(kind is table for table, _ in TABLES.values()):  # configuration.md describes the fields.
-        return f".. autoclass:: {name}", []
-    if issubclass(kind, BaseException):
-        return "\n   ".join([f".. autoexception:: {name}()", *options, ":show-inheritance:"]), []
-    aliases = {member: target for member in members if (target := _alias_of(kind, member))}
-    body = [_member(path, kind, it) for it in members if it not in aliases and f"{path}.{it}" not in entries()]
-    if aliases:
-        body.append("Aliases: " + ", ".join(f"``{old}`` for ``{new}``" for old, new in aliases.items()) + ".")
-    if name != kind.__name__:  # Autodoc would only call it an alias of a name that is not public.
-        return f".. py:class:: {name}", [inspect.getdoc(kind) or "", *body]
-    return "\n   ".join([f".. autoclass:: {name}{signature}", *options]), body
+def _label(name: str) -> str:
+    """Return the name for headings and links. It includes the class of a method, and a module where one is needed."""
+    parent = name.rpartition(".")[0]
+    is_qualified = parent in ("trioquorum.client.blocking", "trioquorum.peer.run") or _short(parent)[0].isupper()
+    return f"{_short(parent)}.{_short(name)}" if is_qualified else _short(name)
 
 
-def _members(kind: type) -> list[str]:
-    """Return the public methods and properties that a class declares or inherits from our own classes."""
-    names = (name for base in kind.__mro__ if base.__module__.startswith("trioquorum") for name in vars(base))
-    public = (name for name in dict.fromkeys(names) if not name.startswith("_") and name not in INTERNAL_MEMBERS)
-    return [name for name in public if inspect.isfunction(_function(kind, name))]
+def _heading(name: str) -> str:
+    return f"class `{_label(name)}`" if inspect.isclass(resolve_name(name)) else f"`{_label(name)}`"
 
 
-def _function(kind: type, name: str) -> Any:
-    member = getattr(kind, name, None)
-    return inspect.unwrap(member.fget if isinstance(member, property) else member)
+def _event_tag(name: str) -> str:
+    """Return the log name of an event class, or an empty string for a base class and for any other object."""
+    kind = resolve_name(name)
+    is_event = inspect.isclass(kind) and issubclass(kind, Event) and kind.__struct_config__.tag != kind.__name__
+    return str(kind.__struct_config__.tag) if is_event else ""
 
 
-def _alias_of(kind: type, name: str) -> str | None:
-    function = _function(kind, name)
-    if declared := re.fullmatch(r"An alias of ``(.+)``\.", function.__doc__ or ""):
-        return declared[1]
-    return function.__name__ if function.__name__ != name else None
-
-
-def _member(path: str, kind: type, name: str, prefix: str = "") -> str:
-    """Return the directive of a method or property. A shared docstring is shown in full only once."""
-    function = _function(kind, name)
-    summary, _, details = (inspect.getdoc(function) or "").partition("\n\n")
-    is_property = isinstance(getattr(kind, name), property)
-    head = prefix + name + ("" if is_property else _signature(kind, function))
-    if (first := _first_owners().get(function, path)) == path:
-        return f".. auto{'property' if is_property else 'method'}:: {head}"
-    option = "\n   :async:" if inspect.iscoroutinefunction(getattr(kind, name)) else ""
-    text = summary + (f" See :py:obj:`{first}.{name}`." if details else "")
-    return f".. py:{'property' if is_property else 'method'}:: {head}{option}\n\n{textwrap.indent(text, '   ')}"
+# Classes and their shared members
 
 
 @cache
-def _first_owners() -> dict[object, str]:
-    """Map each function to the first listed class that has it. Async classes come before their blocking wrappers."""
-    owners: dict[object, str] = {}
-    for name in sorted(entries(), key=lambda it: ".blocking." in it):
-        if inspect.isclass(kind := resolve_name(name)):
-            for member in _members(kind):
-                owners.setdefault(_function(kind, member), name)
-    return owners
+def _classes() -> list[str]:
+    """Return the described classes in the order of the pages, but the blocking ones last."""
+    names = (name for name in _locations() if inspect.isclass(resolve_name(name)) and not _event_tag(name))
+    return sorted(names, key=lambda name: ".blocking." in name)
 
 
-def _signature(kind: type, function: Any) -> str:
-    """Return the signature of a method as its caller sees it, with the types that ``kind`` binds."""
-    (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
-    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    decorators = " ".join(map(ast.unparse, node.decorator_list))
-    if "staticmethod" not in decorators:
-        del (node.args.posonlyargs or node.args.args)[0]
-    text = f"({ast.unparse(node.args)}) -> {ast.unparse(node.returns)}".replace('"', "'")
-    text = re.sub(r"-> '(.*)'$", r"-> \1", text)
-    if "contextmanager" in decorators:
-        text = re.sub(r"-> (Async)?Iterator\['?(.*?)'?\]$", r"-> Abstract\1ContextManager[\2]", text)
-    if ".blocking." in kind.__module__:
-        text = text.replace("AbstractAsyncContextManager", "AbstractContextManager")
-    owner = next((base for base in kind.__mro__ if function.__qualname__.startswith(f"{base.__name__}.")), kind)
-    known = function.__globals__
-    constants = {name: repr(value) for name, value in known.items() if name.isupper() and type(value) in (int, str)}
-    classes = {
-        value.__name__: _home(path)
-        for path, value in _public_names().items()
-        if inspect.isclass(value) and known.get(value.__name__) is value
-    }
-    replacements = constants | classes | _type_arguments(kind, owner)
-    return re.sub(r"[\w.]+", lambda word: replacements.get(word[0], word[0]), text)
+def _classes_on_page(name: str) -> list[str]:
+    return [each for each in _classes() if _locations()[each] == _locations()[name]]
 
 
-def _type_arguments(kind: type, owner: type) -> dict[str, str]:
-    """Return the type that ``kind`` gives to each type variable of its generic base class ``owner``."""
-    return {
-        variable.__name__: re.sub(r"<class '|'>|\w+\.", "", repr(argument))
-        for each in kind.__mro__
-        for base in vars(each).get("__orig_bases__", ())
-        if get_origin(base) is owner
-        for variable, argument in zip(vars(owner)["__parameters__"], get_args(base), strict=True)
-        if not isinstance(argument, TypeVar)
-    }
+def _async_counterpart(name: str) -> str:
+    """Return the name of the async class that a blocking class corresponds to, or an empty string."""
+    candidates = (name.replace(".blocking.", module) for module in (".recipes.", "."))
+    return next((each for each in candidates if each != name and each in _locations()), "")
+
+
+@cache
+def _members(name: str) -> dict[str, Member]:
+    return {key: each for key, each in read_members(resolve_name(name)).items() if key not in INTERNAL_MEMBERS}
+
+
+@cache
+def _described_base(kind: type) -> type | None:
+    return next((base for base in kind.__bases__ if base in map(resolve_name, _classes())), None)
+
+
+@cache
+def _shown_members(name: str) -> list[Member]:
+    """Return the members that a class's entry covers. It names a described base class instead of repeating it."""
+    base = _described_base(resolve_name(name))
+    inherited = read_members(base) if base and not _async_counterpart(name) else {}
+    members = (each for each in _members(name).values() if inherited.get(each.name) != each)
+    return [each for each in members if f"{name}.{each.name}" not in entries()]
+
+
+def _find_owner(name: str, member: Member) -> str:
+    """Return the class to which the entry of class ``name`` refers for ``member``, or ``name`` if it describes it."""
+    if isinstance(member, Alias):
+        return name
+    if counterpart := _async_counterpart(name):
+        original = _members(counterpart).get(member.name)
+        if member == original or (isinstance(original, Function) and member == to_blocking(original)):
+            return counterpart
+    if not member.doc:
+        return name
+    return next(each for each in _classes_on_page(name) if member in _shown_members(each))
+
+
+def _class_arguments(name: str) -> Sequence[str]:
+    """Return the bases of a class if they matter to its users, and otherwise the parameters of its constructor."""
+    if NOT_CONSTRUCTED.fullmatch(name):
+        return ()
+    kind = resolve_name(name)
+    bases = [base.__name__ for base in kind.__bases__]
+    if issubclass(kind, BaseException | Enum | str) or "Protocol" in bases or _described_base(kind):
+        return [base for base in bases if not base.startswith("_")]
+    return read_constructor(kind)
+
+
+# Formatting
+
+
+def _describe_other_names(name: str) -> str:
+    modules = [each.rpartition(".")[0] for each in _other_names(name) if _short(each) == _short(name)]
+    aliases = [each for each in _other_names(name) if _short(each) != _short(name)]
+    notes = (("Also exported by", modules), ("Older names, kept as aliases:", aliases))
+    return wrap(" ".join(f"{label} {_spans(names)}." for label, names in notes if names))
+
+
+def _signature(function: Function) -> str:
+    head = f"{'async ' if function.is_async else ''}def {function.name}"
+    decorator = f"@{function.decorator}\n" if function.decorator else ""
+    return decorator + _format_call(head, function.parameters, f" -> {function.returns}")
+
+
+def _format_call(head: str, parameters: Sequence[str], tail: str = "") -> str:
+    """Lay out a signature as a code formatter would."""
+    joined = ", ".join(parameters)
+    if len(line := f"{head}({joined}){tail}") <= CODE_WIDTH:
+        return line
+    lines = [f"    {joined}"] if len(joined) + 4 <= CODE_WIDTH else [f"    {each}," for each in parameters]
+    return "\n".join([f"{head}(", *lines, f"){tail}"])
+
+
+def _code(text: str) -> str:
+    return f"```python\n{text}\n```"
+
+
+def _spans(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    for file in PAGES:
+        file.write_text(PageWriter(file).render(), "utf-8")

@@ -1,7 +1,6 @@
-"""The manual's Sphinx extension: links names in docstrings, and writes the index for ``static/search.js``."""
+"""The manual's Sphinx extension: writes the index for ``static/search.js``."""
 
 import json
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -17,16 +16,8 @@ OTHER_WEIGHT: Final = 0.55
 
 
 def setup(app: Sphinx) -> None:
-    """Register the hooks."""
-    app.connect("autodoc-process-docstring", _link_names)
+    """Register the hook."""
     app.connect("build-finished", _write_search_index)
-
-
-def _link_names(_app: Sphinx, _kind: str, _name: str, _value: object, _options: object, lines: list[str]) -> None:
-    """Turn exceptions and qualified names in double backticks into links. An unknown name stays plain code."""
-    for at, line in enumerate(lines):
-        line = re.sub(r"``([A-Z]\w+(?:Error|Failed|Loss|Out))``", r":py:exc:`.\1`", line)
-        lines[at] = re.sub(r"``(trioquorum\.[\w.]+)``", r":py:obj:`\1`", line)
 
 
 def _write_search_index(app: Sphinx, error: Exception | None) -> None:
@@ -56,17 +47,17 @@ def _with_subpages(app: Sphinx, names: list[str]) -> Iterator[str]:
 
 
 def _sections(document: nodes.document, *, by_row: bool) -> Iterator[dict[str, Any]]:
-    """Yield the possible results on a page: its sections and Python objects, and with ``by_row`` its table rows."""
-    kinds = (nodes.section, addnodes.desc, *[nodes.row] * by_row)
+    """Yield the possible results on a page: its sections, and with ``by_row`` its table rows."""
+    kinds = (nodes.section, *[nodes.row] * by_row)
     for unit in document.findall(lambda node: isinstance(node, kinds)):
         owner = unit
-        while not isinstance(owner, nodes.section | addnodes.desc):
+        while not isinstance(owner, nodes.section):
             owner = owner.parent
         head = owner[0]
         text = "".join(piece for child in unit.children if child is not head for piece in _own_text(child, kinds))
         yield {
-            "anchor": next(iter(owner["ids"] or head["ids"]), ""),
-            "heading": head.get("fullname") or head.astext(),
+            "anchor": owner["ids"][0],
+            "heading": head.astext(),
             "text": " ".join(text.split()),
         }
 
@@ -75,7 +66,7 @@ def _own_text(node: nodes.Node, nested: tuple[type, ...]) -> Iterator[str]:
     """Yield the visible text of a node, without that of the ``nested`` kinds of nodes."""
     if isinstance(node, nodes.Text):
         yield node.astext()
-    elif not isinstance(node, (*nested, nodes.raw, nodes.Invisible)) and node.get("condition") != "resolved":
+    elif not isinstance(node, (*nested, nodes.raw, nodes.Invisible)):
         for child in node.children:
             yield from _own_text(child, nested)
         if not isinstance(node, nodes.Inline):

@@ -3,8 +3,8 @@
 Usage: ``python -m ops.docgen.manual_sources DIRECTORY``, called by ``ops/manual``
 
 The pages are plain Markdown that must stay readable in the repository, and some are outside ``ops/docs``. This script
-copies them into one tree, adjusts their relative links, and adds what only the site needs: the navigation, which it
-derives from the contents pages, and the directives that show the docstrings of the Python API.
+copies them into one tree, adjusts their relative links, and adds the navigation, which it derives from the contents
+pages.
 """
 
 import posixpath
@@ -14,8 +14,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
-
-from ops.docgen import api
 
 ROOT: Final = Path(__file__).parents[2]
 PATTERNS: Final = (
@@ -44,8 +42,6 @@ def collect(target: Path) -> None:
         text = _relink(page, target)
         if posixpath.basename(page) in CONTENTS_PAGES:
             text += "".join(_navigation(text, captions=site_path(page) == "index.md"))
-        if (ROOT / page).parent == api.PAGES:
-            text = api.expand(text)
         _prepare(target / site_path(page)).write_text(text, "utf-8")
 
 

@@ -4,19 +4,13 @@ from trioquorum import __version__
 
 project = html_title = "trioquorum"
 release = __version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "ops.docgen.extension"]
+extensions = ["myst_parser", "ops.docgen.extension"]
 templates_path = ["templates"]
 
 myst_enable_extensions = ["alert"]  # GitHub's "> [!WARNING]" boxes.
 myst_heading_anchors = 4
 highlight_language = "none"
-default_role = "literal"
 smartquotes = False  # It would turn the -- of an option into a dash.
-
-autodoc_member_order = "bysource"
-toc_object_entries_show_parents = "hide"
-python_use_unqualified_type_names = True
-maximum_signature_line_length = 140
 
 html_theme = "furo"
 html_static_path = ["static"]

@@ -1,17 +1,11 @@
-"""The transport interface: lookup by scheme, and the example in its documentation."""
+"""The transport interface: lookup by scheme."""
 
-import re
-from textwrap import dedent
-from typing import Any
+from importlib.resources import files
 
 import pytest
 
-from trioquorum import transport
 from trioquorum.transport import Address, Transports
 from trioquorum_transports.memory import MemoryNetwork
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Transports by scheme.
 
 
 @pytest.mark.parametrize(("given", "bound"), [("p1", "0.0.0.0"), ("::1", "::")])
@@ -28,24 +22,7 @@ async def test_listen_on_all_addresses_keeps_port(given: str, bound: str) -> Non
         await end.aclose()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The transport that the interface's documentation shows carries frames.
-
-FRAME_BYTES_MAX = 1000
-
-
-@pytest.mark.realtime
-async def test_docstring_example_transport_works() -> None:
-    assert transport.__doc__ is not None
-    shown = re.search(r"::\n((?:\n|    .*\n)+)", transport.__doc__)[1]
-    made: dict[str, Any] = dict(vars(transport))
-    exec(dedent(shown), made)  # noqa: S102
-    tunnels = made["Tunnels"]()
-    listener = await tunnels.listen(Address("tunnel", "peer1"), frame_bytes_max=FRAME_BYTES_MAX)
-    there = Address("tunnel", "peer1", listener.address.port)
-    dialled = await tunnels.connect(there, frame_bytes_max=FRAME_BYTES_MAX)
-    accepted = await listener.accept()
-    await dialled.send(b"frame")
-    assert await accepted.receive() == b"frame"
-    for each in (dialled, accepted, listener):
-        await each.aclose()
+@pytest.mark.parametrize("package", ["trioquorum", "trioquorum_transports"])
+def test_package_is_marked_as_typed(package):
+    """Without the marker of PEP 561, a user's type checker rejects imports from the package."""
+    assert (files(package) / "py.typed").is_file()

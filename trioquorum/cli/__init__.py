@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     import typer
 
     app: typer.Typer
+    """The Typer application with all commands."""
 
 
 def __getattr__(name: str) -> object:

@@ -125,8 +125,9 @@ class Id(Record):
 
 
 class Acl(Record):
-    """Permission bits for one identity (jute nests the identity; the bytes are the same)."""
+    """One entry of an access control list: the permissions ``perms`` of the identity ``scheme:id``."""
 
+    # ZooKeeper's record nests the identity; the bytes are the same.
     perms: Int
     scheme: Text
     id: Text
@@ -138,7 +139,7 @@ OPEN_ACL_BYTES: Final = intern_vector(OPEN_ACL_LIST)
 
 
 class Stat(Record):
-    """A znode's stat as clients see it: 68 bytes."""
+    """The metadata of a znode, as clients see it."""
 
     czxid: Long
     mzxid: Long

@@ -21,9 +21,14 @@ def read(page):
     return (ROOT / page).read_text("utf-8")
 
 
+def read_without_docstrings(page):
+    """Return a page without the generated API reference, whose examples ``test_reference.py`` runs."""
+    return re.sub(r"(?s)<!-- ops/generate writes the docstrings of:.*?<!-- end of docstrings -->", "", read(page))
+
+
 def all_blocks(page):
     """Return the language and the text of each fenced block. A block may be indented, as in a numbered step."""
-    found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```", read(page), re.DOTALL | re.MULTILINE)
+    found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```", read_without_docstrings(page), re.DOTALL | re.MULTILINE)
     return [(language, re.sub(f"(?m)^{indent}", "", text)) for indent, language, text in found]
 
 

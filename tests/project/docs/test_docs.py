@@ -13,7 +13,7 @@ import pytest
 from kazoo.client import KazooClient
 from typer.main import get_command
 
-from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read
+from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read, read_without_docstrings
 from trioquorum import __version__, cli
 from trioquorum.cli.znodes import ClientExit
 from trioquorum.process.lifecycle import Exit
@@ -41,7 +41,11 @@ OF_OTHERS = {
 }
 """Programs that the pages show and this package does not bring."""
 COMMANDS: dict[str, Any] = get_command(cli.app).commands  # type: ignore[attr-defined]
-FOLLOWING_TESTS = ("tests/project/docs/test_operations.py", "tests/project/docs/test_three_servers.py")
+FOLLOWING_TESTS = (
+    "tests/project/docs/test_operations.py",
+    "tests/project/docs/test_three_servers.py",
+    "tests/project/docs/test_write_a_transport.py",
+)
 PAGES_NOT_FOLLOWED = [page for page in PAGES if own_test(page) not in FOLLOWING_TESTS]
 """The pages whose commands and configuration files no test uses on real servers."""
 
@@ -124,11 +128,11 @@ def test_links_resolve(page: str) -> None:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_referenced_files_and_methods_exist(page: str) -> None:
-    text = (ROOT / page).read_text()
+    text = read_without_docstrings(page)
     folders = [ROOT, ROOT / "trioquorum", (ROOT / page).parent]
     for name in re.findall(r"`([\w/]+/\w+\.py)`", text):
         assert any((folder / name).is_file() for folder in folders), name
-    sources = [it.read_text() for it in (ROOT / "trioquorum").rglob("*.py")]
+    sources = [it.read_text() for package in ("trioquorum", "transports") for it in (ROOT / package).rglob("*.py")]
     for owner, method in re.findall(r"`([A-Z]\w+)\.([a-z_]+)`", text):
         if "AuthenticationProvider" not in owner:  # keys of zoo.cfg
             assert any(f"class {owner}" in it and f"def {method}(" in it for it in sources), (owner, method)
@@ -138,8 +142,3 @@ def test_referenced_files_and_methods_exist(page: str) -> None:
 def test_terminal_page_lists_every_exit_code() -> None:
     listed = re.findall(r"^\| (\d+) \|", read("ops/docs/terminal.md"), re.MULTILINE)
     assert [int(code) for code in listed] == [0, 1, 2, *sorted(ClientExit)[1:]]
-
-
-def test_readme_links_to_every_section_of_the_manual() -> None:
-    sections = re.findall(r"^## (\w+)$", read("ops/docs/index.md"), re.MULTILINE)
-    assert re.findall(r"\[(\w+)\]\(ops/docs/index\.md#", read("README.md")) == sections

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.kit.samples import sample
-from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, own_test, read
+from tests.project.docs.pages import PAGES, ROOT, all_blocks, blocks, file_name, own_test, read, read_without_docstrings
 
 pytestmark = pytest.mark.realtime
 
@@ -26,7 +26,7 @@ def test_no_block_escapes_the_tests(page):
     found = all_blocks(page)
     languages = {"python", "console", "sh", "toml", "yaml", "nginx", "text", ""}
     assert {language for language, _ in found} <= languages | ({"ini"} if own_test(page) else set())
-    assert read(page).count("```") == 2 * len(found)
+    assert read_without_docstrings(page).count("```") == 2 * len(found)
     if test := own_test(page):
         assert page in read(test)
         for program in blocks(page, "python"):

@@ -13,7 +13,7 @@ import trio
 from typer.main import get_command
 
 from ops.ci import interface
-from ops.docgen import api, commands, manual_sources
+from ops.docgen import api, commands, declarations, manual_sources
 from tests.kit.launcher import free_ports
 from tests.project.docs.pages import PAGES, read
 from trioquorum.cli import app
@@ -68,34 +68,66 @@ def test_site_sources_have_working_links(sources):
 
 @pytest.mark.completeness
 @pytest.mark.slow
-def test_api_pages_have_every_public_name(sources):
-    described, module = set(), None
-    for page in (sources / "api").glob("*.md"):
-        text = page.read_text("utf-8")
-        for directive, name in re.findall(r"^\.\. ([\w:]+):: ([\w.]+)", text, re.MULTILINE):
-            if directive.endswith("module"):
-                module = name
-            else:
-                described.add(f"{module}.{name}")
-        for line in re.findall(r"(?:Also available as|kept as aliases:) (.*)", text):
-            described.update(re.findall(r"``([\w.]+)``", line))
+@pytest.mark.parametrize("page", api.PAGES, ids=lambda page: page.stem)
+def test_api_page_is_up_to_date(page):
+    assert page.read_text("utf-8") == api.PageWriter(page).render(), "run ops/generate"
+
+
+def api_sections():
+    """Return the text below each heading of the API pages."""
+    text = "".join(page.read_text("utf-8") for page in api.PAGES)
+    return dict(section.split("\n", 1) for section in re.split(r"\n##+ ", text))
+
+
+@pytest.mark.completeness
+def test_api_pages_have_every_public_name():
+    sections = api_sections()
+    described = {f"trioquorum.events.{name}" for name in re.findall(r"`(\w+)`", sections["Event classes"])}
+    for text in sections.values():
+        if declared := re.match(r"\n```python\n(?:class |def |async def )?(trioquorum[\w.]*)\.(\w+)", text):
+            mentioned = re.findall(r"`(trioquorum[\w.]*)`", text)  # Aliases, and other modules that export the name.
+            described |= {*mentioned, *(f"{module}.{declared[2]}" for module in (declared[1], *mentioned))}
     public = {f"{module}.{name}" for module in interface.MODULES for name in import_module(module).__all__}
     assert public - described == set()
 
 
 def test_api_shows_bound_types_and_marks_aliases():
-    lock = api.expand("- `trioquorum.client.blocking.Lock`")
-    assert re.search(r"acquire\(.*\) -> LockHandle \| Literal\[False\]", lock)
-    assert re.search(
-        r"taken\(.*\) -> AbstractContextManager\[bytes\]", api.expand("- `trioquorum.client.blocking.Queue`")
-    )
-    assert "``leads`` for ``is_leader``" in api.expand("- `trioquorum.client.blocking.Candidacy`")
+    sections = api_sections()
+    assert "-> LockHandle | Literal[False]" in sections["`blocking.Lock.acquire`"]
+    assert "-> dict[str, LockHandle] | Literal[False]" in sections["`blocking.MultiLock.acquire`"]
+    assert "`leads` for `is_leader`" in sections["class `blocking.Candidacy`"]
+    assert "`trioquorum.transport.PromptLink`" in sections["class `NowaitLink`"]
+
+
+def test_api_describes_a_shared_method_once():
+    sections = api_sections()
+    assert "-> AbstractAsyncContextManager[bytes]" in sections["`Queue.taken`"]
+    assert "`blocking.Lock.contenders`" not in sections
+    assert re.search(r"\(#class-lock\), but blocking:[^.]*`contenders`", sections["class `blocking.Lock`"])
+
+
+@pytest.mark.parametrize("name", [it for it in api.entries() if inspect.isclass(resolve_name(it))])
+def test_methods_read_from_the_source_match_the_running_code(name):
+    kind = resolve_name(name)
+    for key, function in inspect.getmembers(kind, inspect.isfunction):
+        if key.startswith("_") or not str(function.__module__).startswith("trioquorum"):
+            continue
+        member = declarations.read_members(kind)[key]
+        if not isinstance(member, declarations.Alias):
+            shown = [found[1] for each in member.parameters if (found := re.match(r"\**(\w+)", each))]
+            assert shown == [each for each in inspect.signature(function).parameters if each != "self"], key
+            returns_coroutine = re.match(r"[\w.]*Coroutine\[", str(function.__annotations__["return"])) is not None
+            assert member.is_async == (inspect.iscoroutinefunction(function) or returns_coroutine), key
 
 
 @pytest.mark.parametrize("name", [it for it in api.entries() if ".blocking." in it])
 def test_blocking_docstrings_do_not_describe_the_async_client(name):
     kind = resolve_name(name)
-    methods = [each for key, each in inspect.getmembers(kind) if key in api._members(kind)]
+    methods = [
+        each
+        for key, each in inspect.getmembers(kind)
+        if key in api._members(name) and (callable(each) or isinstance(each, property))
+    ]
     for each in (kind, *(it for it in methods if not inspect.iscoroutinefunction(it))):
         assert not re.search(r"is\s+cancelled|async\s+with|await\s", each.__doc__), each
 
@@ -108,9 +140,9 @@ EXAMPLES = {
 }
 
 
-def test_main_classes_have_examples():
-    for name in ("Lock", "Election", "Queue", "TreeCache"):
-        assert {f"trioquorum.client.recipes.{name}", f"trioquorum.client.blocking.{name}"} <= EXAMPLES.keys()
+def test_docstring_examples_are_found():
+    """Without this test, a change of the examples' markup would silently stop them from being run."""
+    assert len(EXAMPLES) == sum(text.count("\nExample:\n") for text in api_sections().values()) > 0
 
 
 @pytest.mark.slow
