@@ -2,7 +2,6 @@
 
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
@@ -11,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.launcher import free_ports, wait_until
 from tests.project.docs.pages import ROOT, all_blocks, blocks, read, steps
 from tests.project.docs.user import User, assert_shown, expect
 from trioquorum.cli.shared import BASE_PORT
@@ -74,22 +72,12 @@ def test_demo_resolves_paths_in_the_directory_of_its_caller(installed, tmp_path)
     assert (tmp_path / "kept/peers.toml").exists()
 
 
-def test_readme(installed, tmp_path):
-    hello, scripts, service = (text for _, text in all_blocks(README))
+def test_readme(installed):
+    hello, scripts, _task_tree = (text for _, text in all_blocks(README))
     assert [line.partition("  #")[0] for line in scripts.splitlines()] == ["ops/demo", "ops/test"]
     assert f"`{blocks(TUTORIAL, 'sh')[0].splitlines()[-1]}`" in read(README)
     assert hello == blocks("ops/docs/index.md", "python")[0], "test_three_servers.py runs this hello.py"
     follow_demo(User(installed.parents[1]))
-
-    user = User(tmp_path, installed)
-    members = [f"127.0.0.1:{port}" for port in free_ports(3)]
-    user.save(re.sub(r"members = .*", f"members = {members}", service))
-    with ExitStack() as stack:
-        outputs = [stack.enter_context(user.start(f"python service.py {me} 2>>errors")).stdout for me in members]
-        (leader,), _, _ = select.select(outputs, [], [], 120)
-        assert leader.readline().startswith(f"{members[outputs.index(leader)]} leads with fencing token")
-        wait_until("no instance is still importing modules", lambda: len(list(tmp_path.glob("data-*"))) == 3, 120)
-    assert "Traceback" not in (tmp_path / "errors").read_text()
 
 
 def next_token(worker):

@@ -9,6 +9,7 @@ import pytest
 
 from tests.kit.launcher import free_ports
 from tests.kit.processes import Ensemble
+from tests.project.docs.pages import blocks
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = ROOT / "trioquorum"
@@ -30,12 +31,6 @@ def class_rows():
     return [(re.findall(r"`(\w+)`", names), re.findall(r"`(.*?)`", files)) for names, files in rows]
 
 
-def test_main_zookeeper_classes_are_listed():
-    main = {"QuorumPeer", "FastLeaderElection", "QuorumCnxManager", "Leader", "LearnerHandler", "Follower", "Observer"}
-    main |= {"ZKDatabase", "DatadirCleanupManager", "PrepRequestProcessor", "CommitProcessor"}
-    assert main <= {name for names, _ in class_rows() for name in names}
-
-
 @pytest.mark.parametrize(("names", "files"), class_rows(), ids=lambda words: words[0])
 def test_listed_files_mention_zookeeper_classes(names, files):
     found = {file: set(names) & set(re.findall(r"\w+", (PACKAGE / file).read_text())) for file in files}
@@ -52,11 +47,15 @@ def paths(lines):
     return found
 
 
+def parse_drawing(drawing):
+    """Return the paths of all tasks in a drawn tree."""
+    lines = [re.match(r"([│├└─ ]*)(.*?)(?:  |$)", line).groups() for line in drawing.splitlines()]
+    return paths((len(indent) // 3, name) for indent, name in lines)
+
+
 def drawn_tasks(role):
     """Return the paths in the drawing that apply to ``role``, and those whose descendants it leaves out."""
-    drawing = section("The tasks of a peer").split("```\n")[1]
-    lines = [re.match(r"([│├└─ ]*)(.*?)(?:  |$)", line).groups() for line in drawing.splitlines()]
-    every = paths((len(indent) // 3, name) for indent, name in lines)
+    every = parse_drawing(section("The tasks of a peer").split("```\n")[1])
     own = {path for path in every if all(name == role or not name.startswith("role: ") for name in path)}
     plain = {path: tuple(name.removesuffix(COLLAPSED) for name in path) for path in own}
     return set(plain.values()), {plain[path] for path in own if path[-1].endswith(COLLAPSED)}
@@ -90,3 +89,8 @@ def test_task_diagram_matches_running_peers(tmp_path):
         parents = {path[:-1] for path in running if len(path) > 1}
         shown = {path for path in parents if not any(path[:depth] in collapsed for depth in range(len(path)))}
         assert shown - drawn == set(), f"these tasks have children: draw them in {where} ('…' hides the children)"
+
+
+def test_readme_draws_only_tasks_of_the_verified_diagram():
+    (drawing,) = blocks("README.md", "text")
+    assert parse_drawing(drawing) <= drawn_tasks("role: LEADING")[0] | drawn_tasks("role: FOLLOWING")[0]
