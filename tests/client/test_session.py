@@ -316,15 +316,15 @@ def test_connect_timeout_reports_last_error(backend: str) -> None:
 
 def test_handshake_timeout_triggers_failover(backend: str) -> None:
     async def serve(server: Server) -> None:
-        mute = await server.accept()
-        await mute.frame()
+        for _ in range(3):
+            await (await server.accept()).frame()
         conversation = await server.accept()
         await conversation.welcome()
         await conversation.close_session()
 
     async def use(server: Server) -> None:
         async with connect(server.dial, server.dial, session_timeout_ms=8_000):
-            assert round(server.dialled[1] - server.dialled[0], 2) == 4
+            assert [round(at - server.dialled[0], 2) for at in server.dialled] == [0, 0.8, 1.65, 5.65]
 
     play(backend, serve, use)
 
@@ -333,14 +333,15 @@ def test_connect_timeout_is_split_between_servers(backend: str) -> None:
     """This also holds when the session timeout is longer than the timeout for the first connection."""
 
     async def serve(server: Server) -> None:
-        await (await server.accept()).frame()
+        for _ in range(3):  # The first attempt of each server is short.
+            await (await server.accept()).frame()
         conversation = await server.accept()
         await conversation.welcome()
         await conversation.close_session()
 
     async def use(server: Server) -> None:
         async with connect(server.dial, server.dial, session_timeout_ms=60_000, connect_timeout_ms=10_000):
-            assert server.dialled[1] - server.dialled[0] == pytest.approx(5)
+            assert server.dialled[3] - server.dialled[2] == pytest.approx(5)
 
     play(backend, serve, use)
 

@@ -13,6 +13,7 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream, SocketAttribute
 
+from trioquorum.client.attempts import AttemptTimeouts
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
 from trioquorum.client.dns_srv import SrvName
@@ -53,6 +54,7 @@ class Dialer:
         """Timeout per server for the first connection, so that all are tried within the connect timeout."""
         self.attempt_timeout_s = math.inf
         """Timeout per server for every connection, for a holder that must reconnect well before its lease ends."""
+        self.timeouts = AttemptTimeouts()
         self._session = session
         self._reconnect_delay_ms_max = reconnect_delay_ms_max
         self._next_index = 0
@@ -132,8 +134,10 @@ class Dialer:
         """Run one connection until it ends; return whether the session was established on it."""
         await anyio.lowlevel.checkpoint()
         core, served, reached = self._session.core, False, False
+        began, index = anyio.current_time(), (self._next_index - 1) % len(self.dials)
         try:
             try_s = min(core.timeout_ms / 1000 / len(self.dials), self.attempt_timeout_s)
+            try_s = min(try_s, self.timeouts.limit_s(index, len(self.dials)))
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
                 self.attempt = attempt
                 if self._last_failure == _NO_SERVER_TRIED:
@@ -145,6 +149,7 @@ class Dialer:
                         with direct_io(stream) as direct:
                             link = await self._handshake(direct)
                             if served := core.state.connected:
+                                self.timeouts.record_handshake(anyio.current_time() - began)
                                 await self._serve(link)
                     finally:
                         if served:
@@ -154,6 +159,7 @@ class Dialer:
                                 effect.reason = self.failure
                             self._session.perform(effect)
             if attempt.cancelled_caught and anyio.current_time() >= attempt.deadline:
+                self.timeouts.record_timeout(index)
                 self.record_failure("timed out waiting for a response")
         except LINK_ERRORS as error:
             refused = reached and not served

@@ -23,6 +23,7 @@ from trioquorum.wire.renewal import RENEWAL, decode_renewal
 
 LEASE_START_FRACTION = 0.2  # of the session timeout: with less lease left, it is renewed before a block is entered
 STALL_FRACTION = 0.25  # of the session timeout: a server that answers no request for this long is left by a holder
+RETRY_FRACTION = 0.35  # of the remaining lease: the same after a reconnect, since a deposed leader accepts sessions too
 
 HEARTBEAT: Final = MultiHeader(Op.CHECK, False, -1).encode() + PathVersionRequest("/", -1).encode() + END
 """A multi that changes nothing, but goes through the quorum like any write; for servers that confirm no renewals."""
@@ -40,6 +41,7 @@ class LeaseKeeper:
         self._lease.on_lost = self._log_loss
         self._hold_added = anyio.Event()
         self._timers: dict[anyio.CancelScope, None] = {}
+        self._heartbeat = anyio.CancelScope()
 
     def add_hold(self, hold: Hold, core: Core) -> None:
         """Keep the lease renewed and the session open for ``hold``, which relies on the session ``core``."""
@@ -61,6 +63,7 @@ class LeaseKeeper:
             lease.on_connected(core.session, core.timeout_ms / 1000, sent_at, writable=state is State.CONNECTED)
             if lease.timeout_s < before_s:
                 self._reset_timers()
+            self._heartbeat.cancel()  # A heartbeat that has waited for this connection needs a new timeout.
         elif state.ended:
             lease.end(CLOSED if state is State.CLOSED else SESSION_ENDED)
 
@@ -136,7 +139,7 @@ class LeaseKeeper:
 
     async def renew(self, dialer: Dialer) -> None:
         """Send heartbeats through the quorum while something is held, and leave a server that does not answer them."""
-        session, lease = self._session, self._lease
+        session, lease, is_retry = self._session, self._lease, False
         while True:
             await self._wait_until_needed()
             due = lease.heartbeat_due_at
@@ -144,16 +147,20 @@ class LeaseKeeper:
                 await self._sleep_until(min(due, now + self._clock.poll_s))
                 continue
             attempt, replies, was_connected = dialer.attempt, session.replies, session.core.state is State.CONNECTED
+            timeout_s = STALL_FRACTION * lease.timeout_s
+            if is_retry:
+                timeout_s = max(RETRY_FRACTION * (lease.expires_at - now), dialer.timeouts.short_s)
             try:
-                with anyio.move_on_after(STALL_FRACTION * lease.timeout_s) as waiting:
+                with anyio.move_on_after(timeout_s) as self._heartbeat:
                     await self._send_heartbeat(session.core)
             except RequestFailed as error:
                 LOGGER.warning("cannot renew the lease of session %#x: %s", session.core.session, error)
                 await self._sleep_until(self._clock.now() + WRITE_FRACTION * lease.timeout_s)
                 continue
             self._reset_timers()
-            stalled = waiting.cancelled_caught and was_connected and replies == session.replies
-            if stalled and attempt is dialer.attempt and len(dialer.dials) > 1:
+            unanswered, same_connection = self._heartbeat.cancelled_caught, was_connected and attempt is dialer.attempt
+            is_retry = unanswered and not same_connection
+            if unanswered and same_connection and replies == session.replies and len(dialer.dials) > 1:
                 dialer.disconnect("the server does not confirm the session; it may be partitioned from its leader")
 
     async def expire(self) -> None:
