@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from trioquorum.config.settings import Settings
-from trioquorum.events import LeaderIsFar, LeaderIsSlow
+from trioquorum.events import Established, LeaderIsFar, LeaderIsSlow
 from trioquorum.testing import open_ensemble, seeded
 from trioquorum.testing.network import node_name
 from trioquorum.testing.peer import MemoryPeer
@@ -52,7 +52,7 @@ def handovers(ensemble):
     return [type(it.event) for it in ensemble.trace if isinstance(it.event, LeaderIsFar | LeaderIsSlow)]
 
 
-@pytest.mark.parametrize(("tick_ms", "turn_s"), [(2000, 0.6), (2000, 1.5), (500, 0.3), (500, 0.6)])
+@pytest.mark.parametrize(("tick_ms", "turn_s"), [(2000, 0.6), (2000, 0.9), (500, 0.3), (500, 0.6)])
 def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatch):
     async def main():
         cpu, network = Cpu(monkeypatch), MemoryNetwork()
@@ -63,6 +63,23 @@ def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatc
             await trio.sleep(10)
             assert handovers(ensemble) == []
             assert ensemble.leader() == leader
+
+    seeded.run(1, main)
+
+
+@pytest.mark.parametrize("turn_s", [1.5, 3])
+def test_load_that_stalls_each_leader_for_seconds_replaces_only_the_first(turn_s, monkeypatch):
+    """The first stall cannot be told from a dead machine (guarantees.md, A silent leader)."""
+
+    async def main():
+        cpu, network = Cpu(monkeypatch), MemoryNetwork()
+        async with open_ensemble(network, peers=3) as ensemble:
+            for _ in range(4):
+                set_link_delay(network, leader := await ensemble.wait_serving(), LINK_S)
+                await cpu.keep_busy(leader, turn_s, 30)
+            await trio.sleep(10)
+            assert handovers(ensemble) == []
+            assert len({it.event.epoch for it in ensemble.trace if isinstance(it.event, Established)}) == 2
 
     seeded.run(1, main)
 

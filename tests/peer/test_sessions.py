@@ -28,7 +28,8 @@ async def test_forwarded_write_keeps_session_alive(autojump_clock: MockClock) ->
     network = MemoryNetwork()
     async with open_ensemble(network, settings=SETTINGS) as ensemble:
         leader = await ensemble.wait_serving()
-        learner = others(ensemble, leader)[0]
+        learner, other = others(ensemble, leader)
+        ensemble.partition([learner], [other])  # Without a quorum's answer, the learner stays with its silent leader.
         async with session(ensemble, learner, timeout_ms=int(TIMEOUT_S * 1000)) as client:
             await client.send(create(1, "/a"))
             await client.reply()

@@ -19,7 +19,7 @@ from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice, campaign
 from trioquorum.simulator.committed_history import committed
 from trioquorum.simulator.failure import first_zxid_in, moment
-from trioquorum.simulator.plan import KINDS, Fault
+from trioquorum.simulator.plan import KINDS, STAND_STILL, Fault
 from trioquorum.simulator.quiescent_checks import IN_FLIGHT_MAX, check_idle_traffic, check_snapshots_are_taken
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.trace import PAGE_LINES, Trace
@@ -238,3 +238,13 @@ def test_failing_run_terminates_despite_hung_disk(monkeypatch: pytest.MonkeyPatc
     plan = Choice(peers=3, safety_s=8.0, kinds=(), workloads=("register",), plain=True).plan(0)
     report = simulate(msgspec.structs.replace(plan, faults=(hang, failure), pause_s=0.1))
     assert "planted" in report.failure.what
+
+
+@pytest.mark.slow
+def test_pause_of_the_leader_makes_its_followers_leave_early():
+    pause = Fault(at_s=1.0, kind=STAND_STILL, lasts_s=5.0, a=0.0, b=0.0, size=0.0)
+    plans = (Choice(safety_s=7.0).plan(seed) for seed in range(100))
+    plan = next(it for it in plans if it.peers == 3 and it.settings["tick_time_ms"] == 2000 and not it.java)
+    report = simulate(msgspec.structs.replace(plan, faults=(pause,)))
+    assert report.failure is None, report.failure
+    assert report.counts["silent leaders left early"] >= 2

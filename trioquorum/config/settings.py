@@ -69,7 +69,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     sync_limit_ticks: int = 5
     """The heartbeat timeout between the leader and a learner.
 
-    If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect.
+    If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect, and
+    followers replace a leader that ignores their probe for an eighth of it, but at least 1.25 seconds.
     """
 
     min_session_timeout_ms: int = 0

@@ -41,6 +41,7 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
+from trioquorum.peer.following import UNANSWERED_PROBE
 from trioquorum.simulator import gray_failures, lasting_faults, pressure, protocol_probes, quiescent_checks, rollbacks
 from trioquorum.simulator.checkers import check_history, liveness, replies, sessions, trees
 from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
@@ -265,6 +266,8 @@ class Run:
             waited_s = self._observers_wait_s if event.old == "observing" else 0.0
             now = trio.current_time()
             self.lost_roles.append((now - waited_s, now, peer, event.reason))
+            if UNANSWERED_PROBE in event.reason:
+                self.report.counts["silent leaders left early"] += 1
 
     def _check_renewal(self, ensemble: MemoryEnsemble, record: SessionRecord, renewal: Call) -> None:
         for peer in ensemble.peers.values():

@@ -31,6 +31,7 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     quorum-connected candidates. A leader lists in ``elected`` the voters that elected it or follow it now. Two voters
     that name each other as ``partner`` are about to transfer history to the one that is quorum-connected but has the
     older history. To measure the round-trip time, a voter sends a number in ``asks``, which is echoed in ``answers``.
+    A voter that has left a silent leader reports in ``grace_ms`` how long that leader may still answer its clients.
     """
 
     receives: tuple[_Long, ...]
@@ -42,6 +43,7 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     partner: _Long = -1
     asks: _Long = 0
     answers: _Long = 0
+    grace_ms: _Long = 0
 
 
 class Notification(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -10,8 +10,8 @@ START = "import sys; sys.path[:0] = {paths!r}; from trioquorum.cli import main; 
 class Upgrading(Ensemble):
     """Peers in ``old`` run the earlier version."""
 
-    def __init__(self, folder: Path, earlier: Path) -> None:
-        super().__init__(folder, tick_time_ms=500)
+    def __init__(self, folder: Path, earlier: Path, tick_time_ms: int = 500) -> None:
+        super().__init__(folder, tick_time_ms=tick_time_ms)
         self.old = set(self.ids)
         self._paths = [str(earlier), str(earlier / "transports")]
 

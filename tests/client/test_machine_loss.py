@@ -1,0 +1,150 @@
+"""With default timeouts, a holder keeps its lock or leadership while a healthy quorum is reachable."""
+
+from contextlib import suppress
+from itertools import pairwise, product
+
+import pytest
+import trio
+
+from tests.kit.samples import sample
+from tests.peer.machines import freezable, open_machines
+from trioquorum.client.recipes import Election, Lock
+from trioquorum.errors import RequestFailed, TrioquorumError
+from trioquorum.testing.ensemble import CLIENT_NODE
+from trioquorum.testing.network import node_name
+
+FAULTS = ("dead", "frozen", "cut off", "mute", "deaf", "hung disk")
+RENEWAL_S = 2.5
+PHASES = (0.0, 0.5, 0.98)
+"""The times from a heartbeat to the fault."""
+
+CELLS = [
+    *((voters, fault, "") for voters, fault in product((3, 5), FAULTS)),
+    *((voters, "", fault) for voters, fault in product((3, 5), FAULTS)),
+    *((5, *faults) for faults in product(FAULTS, FAULTS)),
+    *((5, "", f"{fault}+{fault}") for fault in FAULTS),
+    (5, "cut off", "beside the leader"),
+]
+"""The number of voters, the leader's fault, and the faults of followers."""
+
+
+def rotations(peers):
+    """Return server lists that begin with each peer, in both directions."""
+    return [(*order[at:], *order[:at]) for order in (peers, peers[::-1]) for at in range(len(peers))]
+
+
+async def lose_locks(it, leader_fault, follower_faults, phase_s):
+    """Inject the faults under holders at every server and at every age of their lease; return those that lost."""
+    handles, ended = {}, trio.Event()
+
+    async def hold(servers, age):
+        await trio.sleep(3 + phase_s - RENEWAL_S * age)
+        async with it.ensemble.client(*servers) as client:
+            path = f"/{servers}-{age}"
+            with suppress(TrioquorumError):
+                async with (
+                    Lock(client, path) if servers[0] < servers[1] else Election(client, path).leading() as handle
+                ):
+                    handles[servers, age] = handle
+                    await ended.wait()
+
+    holders = list(product(rotations(tuple(it.ensemble.peers)), (0.1, 0.5, 0.98)))
+    async with trio.open_nursery() as nursery:
+        for holder in holders:
+            nursery.start_soon(hold, *holder)
+        await trio.sleep(3 + phase_s + RENEWAL_S)
+        it.fail(it.leader, leader_fault)
+        for follower, fault in zip(it.followers, follower_faults.split("+"), strict=False):
+            it.fail(follower, fault)
+            if fault == "beside the leader":
+                it.fail(follower, "cut off")
+                it.network.heal(node_name(follower), node_name(it.leader))
+        await trio.sleep(20)
+        lost = [holder for holder in holders if handles[holder].lost]
+        it.repair()
+        ended.set()
+    return lost
+
+
+@pytest.mark.parametrize(
+    ("voters", "leader_fault", "follower_faults", "observers", "phase_s"),
+    sample(
+        [(*cell, observers, phase_s) for cell, observers, phase_s in product(CELLS, (0, 1), PHASES)],
+        quick=[(3, "dead", "", 0, 0.0)],
+        long=12,
+    ),
+)
+@freezable
+async def test_no_lock_is_lost_with_a_minority(voters, leader_fault, follower_faults, observers, phase_s):
+    async with open_machines(voters, observers=observers) as it:
+        lost = await lose_locks(it, leader_fault, follower_faults, phase_s)
+    # A deaf leader keeps sending heartbeats, so it stays for syncLimit (guarantees.md, Availability).
+    assert bool(lost) == (leader_fault == "deaf"), lost
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen"])
+@freezable
+async def test_writes_at_the_survivors_resume_within_a_second_of_the_election(fault):
+    async def write(servers, times):
+        async with it.ensemble.client(*servers) as client:
+            while trio.current_time() < deadline:
+                with suppress(RequestFailed):
+                    await client.set("/", b"")
+                    times.append(trio.current_time())
+                await trio.sleep(0.1)
+
+    async with open_machines() as it, trio.open_nursery() as nursery:
+        deadline = trio.current_time() + 5
+        replies = {servers: [] for servers in rotations((1, 2, 3)) if servers[0] != it.leader}
+        for servers, times in replies.items():
+            nursery.start_soon(write, servers, times)
+        await trio.sleep(0.5)
+        it.fail(it.leader, fault)
+    for times in replies.values():
+        assert max(after - before for before, after in pairwise([*times, deadline])) < 3.6
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen"])
+@pytest.mark.parametrize("voters", [3, 5])
+@freezable
+async def test_first_connection_spends_at_most_a_second_on_each_dead_server(voters, fault):
+    async with open_machines(voters) as it:
+        for peer in it.followers[: voters // 2]:
+            it.fail(peer, fault)
+        began = trio.current_time()
+        async with it.ensemble.client(*it.followers, it.leader):
+            assert trio.current_time() - began <= voters // 2
+
+
+def slow_down_clients(it, handshake_s):
+    for peer in it.ensemble.peers:
+        it.network.delay(CLIENT_NODE, node_name(peer), handshake_s / 4)
+
+
+@pytest.mark.parametrize("handshake_s", [0.9, 2, 3.2])
+@pytest.mark.parametrize("other", ["slow", "dead", "stopped"])
+@pytest.mark.parametrize("servers", [2, 3])
+@freezable
+async def test_client_connects_over_a_slow_link(servers, other, handshake_s):
+    async with open_machines() as it:
+        slow_down_clients(it, handshake_s)
+        if other == "stopped":
+            it.network.delay(CLIENT_NODE, node_name(it.followers[0]), 0)
+            await it.ensemble.stop(it.followers[0])
+        it.fail(it.followers[0], other)
+        async with it.ensemble.client(*[*it.followers, it.leader][:servers]) as client:
+            assert await client.exists("/")
+
+
+@freezable
+async def test_reconnect_over_a_link_that_is_known_to_be_slow_wastes_no_attempt():
+    async with open_machines() as it:
+        slow_down_clients(it, 2)
+        changes = []
+        async with it.ensemble.client(on_state=lambda _: changes.append(trio.current_time())):
+            changes.clear()
+            for peer in it.ensemble.peers:
+                it.network.break_links(CLIENT_NODE, node_name(peer))
+            await trio.sleep(5)
+            lost_at, back_at = changes
+            assert back_at - lost_at < 2.1
