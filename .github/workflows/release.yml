@@ -23,7 +23,7 @@ jobs:
           python-version: "3.13"
       - if: github.ref_type == 'tag'
         run: ops/packaging/release --check "$GITHUB_REF_NAME"
-      - run: python -m pip install build twine
+      - run: python -m pip install -c ops/ci/constraints.txt build twine
       - run: python -m build
       - run: python -m twine check --strict dist/*
       - uses: actions/upload-artifact@v6
@@ -52,7 +52,7 @@ jobs:
         with:
           name: dist-pure
           path: dist
-      - run: python -m pip install "$(echo dist/*.whl)[testing]"
+      - run: python -m pip install -c ops/ci/constraints.txt "$(echo dist/*.whl)[testing]"
       # Not from the top of the checkout, where Python would import the sources.
       - run: python -m pytest
         working-directory: tests/compatibility/platforms/installed
@@ -70,7 +70,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: python -m pip install cibuildwheel
+      - run: python -m pip install -c ops/ci/constraints.txt cibuildwheel
       # [tool.cibuildwheel] in pyproject.toml selects the Pythons and the tests.
       - run: python -m cibuildwheel --output-dir dist
       - uses: actions/upload-artifact@v6

@@ -145,7 +145,9 @@ def test_default_wheel_is_pure_and_has_compile_hint(tmp_path):
 
 
 def test_dependencies_have_no_upper_bounds():
-    extras = [each for name, extra in PROJECT["optional-dependencies"].items() if name != "dev" for each in extra]
+    extras = [
+        each for name, extra in PROJECT["optional-dependencies"].items() if name not in ("dev", "ci") for each in extra
+    ]
     assert [each for each in PROJECT["dependencies"] + extras if re.search("<|==|~=", each)] == []
 
 
