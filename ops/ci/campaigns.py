@@ -4,10 +4,11 @@ A campaign runs only what CI does not: fresh seeds, larger bounds, and the cases
 derived from the date, so a run can be repeated. Any ``DAYS`` consecutive dates cover every case.
 """
 
-import subprocess
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import date
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -97,10 +98,17 @@ def seeds(night: Night) -> Iterator[Step]:
 
 def lint(night: Night) -> Iterator[Step]:
     """The two slow rules of flake8-async."""
-    search = ["git", "grep", "-l", "-e", "yield", "-e", "create_task", "--", "*.py"]
-    files = subprocess.check_output(search, cwd=ROOT, text=True).split()
+    files = _find_slowly_linted_files()
     for number in night.slices():
         yield Step(str(number), f"flake8-async --enable=ASYNC101,ASYNC300 {' '.join(files[number - 1 :: DAYS])}")
+
+
+@cache
+def _find_slowly_linted_files() -> list[str]:
+    """Return the files that a slow rule can apply to. A source archive has no ``git grep``."""
+    directories = ("bench", "ops", "tests", "transports", "trioquorum")
+    files = sorted(file for directory in directories for file in (ROOT / directory).rglob("*.py"))
+    return [str(file.relative_to(ROOT)) for file in files if re.search(b"yield|create_task", file.read_bytes())]
 
 
 def newest(night: Night) -> Iterator[Step]:
@@ -132,6 +140,12 @@ def previous(_night: Night) -> Iterator[Step]:
     """The previous release's tests of the public interface, against the current product."""
     for area in PUBLIC_TESTS:
         yield Step(area, f"python -m tests.compatibility.previous {area}", realtime=True)
+
+
+def copies(_night: Night) -> Iterator[Step]:
+    """``ops/demo`` and ``ops/test`` in fresh copies. One ignores the lock file, to test the newest libraries."""
+    yield Step("archive", "python -m ops.ci.fresh_copy archive", realtime=True)
+    yield Step("unpinned shallow clone", "python -m ops.ci.fresh_copy shallow-clone --unpinned", realtime=True)
 
 
 def soak(night: Night) -> Iterator[Step]:
@@ -175,6 +189,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "upstream": upstream,
     "previous": previous,
     "containers": containers,
+    "copies": copies,
     "soak": soak,
     "ageing": ageing,
     "bench": bench,

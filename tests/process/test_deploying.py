@@ -260,7 +260,7 @@ def test_systemd_units_pass_verification(tmp_path):
     copies = [tmp_path / unit.name for unit in UNITS.iterdir()]
     assert len(copies) == 3
     for copy in copies:
-        copy.write_text((UNITS / copy.name).read_text().replace(INSTALLED, HERE))
+        copy.write_text((UNITS / copy.name).read_text().replace(INSTALLED, shlex.quote(HERE)))
     words = ["systemd-analyze", "verify", "--man=no", *map(str, copies)]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -296,7 +296,7 @@ def test_backup_unit_creates_backups(tmp_path):
     places = {INSTALLED: HERE, "%S": str(tmp_path), "/etc/zookeeper": str(tmp_path)}
     for installed, here in places.items():
         assert installed in line
-        line = line.replace(installed, here)
+        line = line.replace(installed, shlex.quote(here))
     for count in (1, 2):
         subprocess.run(shlex.split(line.removeprefix("ExecStart=")), check=True)
         assert len(list(backups.glob("*/backup.json"))) == count

@@ -24,6 +24,8 @@ TUTORIAL_HOSTS = "127.0.0.1:2181,127.0.0.1:2182,127.0.0.1:2183"
 
 def check_out(tmp_path_factory):
     """Return a user who works in a new copy of the tracked files."""
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a git clone, to list the tracked files")
     checkout, commands = tmp_path_factory.mktemp("checkout"), tmp_path_factory.mktemp("bin")
     copy = 'git ls-files -z | tar --create --null --files-from=- --ignore-failed-read | tar --extract --directory "$0"'
     subprocess.run(["sh", "-c", copy, checkout], cwd=ROOT, check=True)
