@@ -194,6 +194,34 @@ def test_children_stop_and_the_cleanup_after_them_completes(trigger, grouping):
     assert play(partial(finally_after, partial(trigger, GROUPINGS[grouping]))) == (0, True)
 
 
+@pytest.mark.parametrize("grouping", GROUPINGS)
+@pytest.mark.parametrize("lead", range(-3, 4))
+@pytest.mark.parametrize("is_timer_first", [False, True])
+def test_cleanup_completes_if_a_child_and_the_timer_see_the_loss_together(is_timer_first, lead, grouping):
+    """The child checks its handle ``lead`` turns of the event loop before the client's timer fires."""
+
+    async def body(p):
+        async def after_turns(turns, action):
+            await asyncio.wait([lapse])
+            for _ in range(3 + turns):
+                await asyncio.sleep(0)
+            action()
+
+        async def child():
+            await asyncio.sleep(2 * STEP_S * is_timer_first)
+            await after_turns(0, p.handle.check)
+
+        async def timer():
+            await asyncio.sleep(STEP_S)
+            await after_turns(lead, partial(p.handle._hold.lose, "lost"))
+
+        lapse = p.start(p.compute)
+        p.start(timer)
+        await GROUPINGS[grouping](anyio.sleep_forever, child, p.work)
+
+    assert play(partial(finally_after, body)) == (0, True)
+
+
 async def handler_after_gather(p):
     try:
         await asyncio.gather(p.check(), p.work())
