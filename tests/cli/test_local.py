@@ -132,6 +132,28 @@ def test_ensemble_keeps_and_obeys_edited_file(tmp_path, monkeypatch, edit, optio
         assert started == read_peers(file)
 
 
+@pytest.mark.parametrize("edit", ["none", "setting", "one link"])
+@pytest.mark.parametrize("before", ["tcp", "ws"])
+@pytest.mark.parametrize("wanted", [None, "tcp", "ws"])
+def test_transport_is_applied_or_refused_in_an_existing_directory(tmp_path, monkeypatch, edit, before, wanted) -> None:
+    start_ensemble(monkeypatch, tmp_path, "--transport", before)
+    file, other = tmp_path / "peers.toml", "ws" if before == "tcp" else "tcp"
+    text, schemes = {
+        "none": (file.read_text(), {wanted or "tcp"}),
+        "setting": (EDITS["setting"](file.read_text()), {before}),
+        "one link": (file.read_text().replace(f'election = "{before}', f'election = "{other}', 1), {before, other}),
+    }[edit]
+    file.write_text(text)
+    result, started = start_ensemble(monkeypatch, tmp_path, *(["--transport", wanted] if wanted else []))
+    if wanted is None or schemes == {wanted}:
+        assert started == read_peers(file)
+        assert {address.scheme for spec in started for address in (spec.quorum, spec.election)} == schemes
+        assert {spec.client.scheme for spec in started} == {"tcp"}
+    else:
+        assert (started, file.read_text()) == ((), text)
+        assert f"--transport {wanted} contradicts" in result.stderr
+
+
 @pytest.mark.parametrize("written_by", ["this version", "an earlier version"])
 def test_ensemble_replaces_its_own_file(tmp_path, monkeypatch, written_by) -> None:
     file = tmp_path / "peers.toml"
@@ -203,7 +225,7 @@ def test_ensemble_command_prints_addresses_and_stops_on_ctrl_c(tmp_path: Path) -
     hosts = lines[0].split()[-1]
     assert f'KazooClient(hosts="{hosts}")' in lines[1]
     assert f"zkCli.sh -server {hosts}" in lines[2]
-    assert f"trioquorum status --peers {tmp_path / 'data' / 'peers.toml'}" in lines[3]
+    assert f"trioquorum status --ensemble {hosts}" in lines[3]
     assert lines[4].startswith("  page    http://127.0.0.1:")
     assert lines[5] == "Ctrl-C stops it.\n"
     assert process.returncode == 0, err

@@ -18,6 +18,7 @@ import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -50,6 +51,13 @@ if TYPE_CHECKING:
 PEERS: Final = 3
 
 
+class LinkTransport(StrEnum):
+    """The transports that connect separate processes and need no certificate."""
+
+    TCP = "tcp"
+    WS = "ws"
+
+
 def ensemble(
     peers: Annotated[int, typer.Option(help="Number of peers.")] = PEERS,
     data_dir: Annotated[
@@ -57,18 +65,22 @@ def ensemble(
     ] = None,
     base_port: Annotated[int, typer.Option(help="First client port; 0 picks free ports.")] = BASE_PORT,
     log_level: Annotated[LogLevel, typer.Option(help="The peers' minimum log level.")] = LogLevel.INFO,
+    transport: Annotated[
+        LinkTransport | None,
+        typer.Option(help="Transport of the links between the peers: TCP or WebSocket [default: tcp]."),
+    ] = None,
 ) -> None:
     """Run a local ensemble on loopback, one process per peer, until Ctrl-C.
 
     The command writes a peers.toml to --data-dir. To change a setting, edit that file. Later runs keep an edited file,
-    and take the peers and their ports from it.
+    and take the peers, their ports and their transport from it.
     """
     from trioquorum.tools.local.ensemble import PEERS_FILE, assign_ports, page_port, read_edited_peers
 
     try:
-        specs = assign_ports(peers, base_port)
+        specs = assign_ports(peers, base_port, str(transport or LinkTransport.TCP))
         if data_dir is not None and (edited := read_edited_peers(data_dir / PEERS_FILE)) is not None:
-            _require_agreement(data_dir / PEERS_FILE, edited, peers, base_port)
+            _require_agreement(data_dir / PEERS_FILE, edited, peers, base_port, transport)
             notice(f"using the edited {data_dir / PEERS_FILE}")
             specs = edited
         code = trio.run(_watch_ensemble, specs, data_dir, str(log_level), page_port(base_port))
@@ -79,16 +91,20 @@ def ensemble(
     raise typer.Exit(code)
 
 
-def _require_agreement(file: Path, specs: Sequence[PeerSpec], peers: int, base_port: int) -> None:
+def _require_agreement(
+    file: Path, specs: Sequence[PeerSpec], peers: int, base_port: int, transport: str | None
+) -> None:
     """Check that the options either have their defaults, or agree with ``specs``, the peers in ``file``.
 
     Raises:
         ConfigError: an option would be ignored.
     """
     ports = [spec.client.port for spec in specs if spec.client is not None]
+    schemes = {address.scheme for spec in specs for address in (spec.quorum, spec.election)}
     for option, value, allowed in (
         ("--peers", peers, (PEERS, len(specs))),
         ("--base-port", base_port, (BASE_PORT, 0, *ports[:1])),
+        ("--transport", transport, (None, *schemes) if len(schemes) == 1 else (None,)),
     ):
         if value not in allowed:
             raise ConfigError(f"{option} {value} contradicts the edited {file}; change the file, or remove it")
@@ -126,11 +142,14 @@ async def _watch_ensemble(specs: tuple[PeerSpec, ...], data_dir: Path | None, lo
 
 def _print_how_to_connect(specs: tuple[PeerSpec, ...], data_dir: Path, page: str) -> None:
     hosts = ",".join(f"{spec.client.host}:{spec.client.port}" for spec in specs if spec.client is not None)
+    servers = f"--ensemble {shell_quote(hosts)}"
+    if any(spec.client is None or spec.client.scheme != "tcp" for spec in specs):  # `hosts` does not reach them all.
+        servers = f"--peers {shell_quote(str(data_dir / 'peers.toml'))}"
     print(
         f"The ensemble serves. Clients connect to {hosts}\n"
         f'  kazoo   KazooClient(hosts="{hosts}")\n'
         f"  zkCli   zkCli.sh -server {hosts}\n"
-        f"  state   trioquorum status --peers {shell_quote(str(data_dir / 'peers.toml'))}\n"
+        f"  state   trioquorum status {servers}\n"
         f"  page    {page}\n"
         "Ctrl-C stops it.",
         flush=True,
