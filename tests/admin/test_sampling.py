@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tests.admin.scene import config
-from tests.storage.kit import load
+from tests.storage.kit import E1, append, load, stream, tree_of
 from tests.tools.monitor.fake_servers import Answers, answer, serving
 from trioquorum.admin.event_broadcaster import Hub
 from trioquorum.admin.sampling import MemberProbe, Sampler
@@ -78,3 +78,17 @@ async def test_loaded_transactions_are_not_counted_as_commits(tmp_path: Path, au
         await trio.sleep(10)
         nursery.cancel_scope.cancel()
     assert sum(sample.txns for sample in samples) == 3
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("unflushed", [0, 2])
+async def test_snapshot_is_not_counted_as_waiting_for_the_disk(tmp_path: Path, restarts, unflushed) -> None:
+    state, disk = ObservedPeer(config(tmp_path), trio.current_time, lambda: 0), MemoryDisk()
+    state.database = await load(disk)
+    await state.database.replace(stream(tree_of(E1 + 500)), E1 + 500)
+    if restarts:
+        state.database = await load(disk)
+    for number in range(unflushed):
+        append(state.database, E1 + 501 + number)
+    sampler = Sampler(Hub(AdminLimits(), lambda: 0), state, lambda _: lambda: None)
+    assert sampler._sample(1, 0).unflushed_txns == unflushed
