@@ -55,3 +55,28 @@ async def test_election_and_write_in_firefox(tmp_path: Path, running: RunningEns
             await firefox.click(f"#tab-{tab}")
             assert await firefox.look("document.documentElement.scrollWidth") <= 360, tab
         assert firefox.problems == []
+
+
+RECORD_PROBES = """(() => {
+    const original = fetch;
+    window.probes = [];
+    window.fetch = (...args) => {
+        const response = original(...args);
+        response.then(({ status }) => probes.push(status), () => probes.push("failed"));
+        return response;
+    };
+})()"""
+
+
+@pytest.mark.nightly
+async def test_long_outage_is_polled_over_http(tmp_path: Path, running: RunningEnsemble) -> None:
+    """Every failed WebSocket would make Firefox wait longer before it reconnects to the restarted peer."""
+    async with started(tmp_path) as firefox:
+        await firefox.open(running.url)
+        await firefox.until(LEADER)
+        await firefox.look(RECORD_PROBES)
+        await firefox.click('#controls tr[data-peer="1"] [data-do="kill"]')
+        await firefox.until("probes.includes('failed')")
+        await firefox.click('#controls tr[data-peer="1"] [data-do="restart"]')
+        await firefox.until("document.querySelectorAll('.peer.serving').length === 3")
+        assert await firefox.look("probes.at(-1)") == 200

@@ -4,6 +4,10 @@ import { decode, encode } from "../lib/msgpack/index.mjs";
 const PROTOCOL = "trioquorum.feed";
 const RETRY_FIRST_MS = 500;
 const RETRY_MAX_MS = 5000;
+const IS_FIREFOX = navigator.userAgent.includes("Firefox/");
+const FIREFOX_FAILURES_MAX = 6; // after this many failed WebSockets, Firefox's own backoff is about three seconds
+const FIREFOX_RESET_MS = 65000; // Firefox resets its backoff if no WebSocket has failed for this long
+const PROBE_INTERVAL_MS = 2000;
 const CHOICE_TIMEOUT_MS = 60000; // long enough for a user to pick a certificate in the browser's dialog
 const CATCH_UP_MS = 1500; // a peer serves at most one history request per second
 
@@ -97,6 +101,7 @@ class Feed {
   #closed = false;
   #choosing = false; // a request of `#chooseCertificate` is in flight
   #retry_ms = RETRY_FIRST_MS;
+  #failures = 0; // WebSockets that have closed since the last one opened
   #token;
   #model;
   #all;
@@ -122,6 +127,7 @@ class Feed {
     socket.binaryType = "arraybuffer";
     socket.onopen = () => {
       this.open = true;
+      this.#failures = 0;
       this.#retry_ms = RETRY_FIRST_MS;
       if (this.#all.tracing) this.send({ ask: "trace", on: true });
       if (!this.#next_seq) this.#ask(0);
@@ -135,10 +141,30 @@ class Feed {
       if (this.#closed) return;
       this.#model.linkIs(this.id, "lost");
       this.#chooseCertificate();
-      setTimeout(() => this.#dial(), this.#retry_ms);
+      setTimeout(() => this.#redial(), this.#retry_ms);
       this.#retry_ms = Math.min(this.#retry_ms * 1.6, RETRY_MAX_MS);
     };
     this.#socket = socket;
+  }
+
+  async #redial() {
+    this.#failures += 1;
+    if (IS_FIREFOX && this.#failures > FIREFOX_FAILURES_MAX) await this.#waitUntilLive();
+    this.#dial();
+  }
+
+  /**
+   * Poll the peer's `/live` until it responds. Firefox delays each WebSocket after a failed one, by up to a minute, but
+   * does not delay ordinary requests. The wait is bounded, because peers up to 0.3.0 hide the response from other origins.
+   */
+  async #waitUntilLive() {
+    const url = socketUrl(this.admin, "/live").replace(/^ws/, "http");
+    const deadline_ms = performance.now() + FIREFOX_RESET_MS;
+    while (!this.#closed && performance.now() < deadline_ms) {
+      const response = await fetch(url, { signal: AbortSignal.timeout(RETRY_MAX_MS) }).catch(() => null);
+      if (response?.ok) return;
+      await new Promise((resolve) => setTimeout(resolve, PROBE_INTERVAL_MS));
+    }
   }
 
   /**
