@@ -72,8 +72,8 @@ class Started:
 class RunningEnsemble(Started):
     """A running ``trioquorum ensemble`` command."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, "ensemble", "--data-dir", str(folder / "data"))
+    def __init__(self, folder: Path, *options: str) -> None:
+        super().__init__(folder, "ensemble", "--data-dir", str(folder / "data"), *options)
 
     @property
     def peers_file(self) -> Path:
@@ -143,6 +143,11 @@ class Watched:
 
     def tab(self, name: str) -> None:
         self.page.click(f"#tab-{name}")
+
+    def open_paused(self, recording: Path) -> None:
+        """Open a recording as a user who prefers reduced motion, for whom it does not start playing."""
+        self.page.emulate_media(reduced_motion="reduce")
+        self.page.set_input_files("#recording", recording)
 
     def show_end_of_recording(self) -> None:
         """Wait until a recording has opened, check that its start is shown, and move the time slider to its end."""

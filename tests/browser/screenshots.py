@@ -1,4 +1,4 @@
-"""Take the README's screenshots of the web page: an ensemble under light load whose leader is killed."""
+"""Take the manual's screenshots of the web page: an ensemble under light load whose leader is killed."""
 
 import sys
 import tempfile
@@ -45,12 +45,17 @@ def take(page: Page, url: str, folder: Path) -> None:
     page.wait_for_selector(f'.peer.role-leading.serving:not([data-peer="{leader}"])')
     page.click("#tab-election")
     page.wait_for_timeout(SETTLED_MS)
+    page.locator(".seq-vote_changed").first.click()
     page.screenshot(path=folder / "election-light.png")
+    page.click("#tab-tasks")
+    page.wait_for_timeout(SETTLED_MS)
+    page.screenshot(path=folder / "tasks-light.png", animations="disabled")
+    page.click("#tab-election")
     page.click(f'#controls tr[data-peer="{leader}"] [data-do="restart"]')
     page.wait_for_selector('#which option:has-text("joined")', state="attached")
     page.wait_for_timeout(SETTLED_MS)
     page.click("text=Newer")
-    page.locator(".step-established").last.scroll_into_view_if_needed()
+    page.locator(".seq-learner_syncing").last.click()
     page.screenshot(path=folder / "synchronization-light.png")
     page.click("#theme")
     page.click(f'#controls tr[data-peer="{leader}"] [data-do="kill"]')
@@ -85,7 +90,7 @@ def main(folder: Path) -> None:
     halt = threading.Event()
     with (
         tempfile.TemporaryDirectory() as data,
-        RunningEnsemble(Path(data)) as running,
+        RunningEnsemble(Path(data), "--transport", "ws") as running,
         sync_playwright() as playwright,
     ):
         writer = threading.Thread(target=write, args=(running.hosts, halt))

@@ -1,5 +1,6 @@
 """Follows the guide to watching an election on a laptop's screen, and checks every state of the page with axe-core."""
 
+import re
 import shlex
 import subprocess
 import sys
@@ -15,6 +16,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
 GUIDE = "ops/docs/watch-an-election.md"
 LAPTOP = {"width": 1366, "height": 660}
+PHONE = {"width": 390, "height": 844}
 AXE = ROOT / "build/node/node_modules/axe-core/axe.min.js"
 
 VIOLATIONS = """async () => {
@@ -30,6 +32,13 @@ POSITIONS = """() => [
     const isVisible = y >= stage.top && y + height <= Math.min(stage.bottom, innerHeight) && x + width <= stage.right;
     return isVisible ? [x, y, width, height].map(Math.round) : null;
 })"""
+
+IS_CLIPPED = "(it) => it.scrollWidth > it.clientWidth"
+
+IS_ON_TOP = """(it) => {
+    const { x, y, width, height } = it.getBoundingClientRect();
+    return it.contains(document.elementFromPoint(x + width / 2, y + height / 2));
+}"""
 
 
 def assert_accessible(page):
@@ -49,7 +58,7 @@ def click(page, name, within="body"):
 @pytest.fixture
 def fresh(blank, tmp_path):
     """The page of an ensemble without any transaction, as the guide's reader has it."""
-    with RunningEnsemble(tmp_path) as started:
+    with RunningEnsemble(tmp_path, *shlex.split(blocks(GUIDE, "sh")[0])[2:]) as started:
         blank.page.set_viewport_size(LAPTOP)
         blank.page.goto(started.url)
         yield blank
@@ -64,13 +73,30 @@ def test_election_and_synchronization(fresh):
     positions = page.evaluate(POSITIONS)
     assert None not in positions
 
+    expect(page.locator(".transport")).to_have_text("links over WebSocket")
+    click(page, "Follow a write")
+    expect(page.locator('.timeline [data-kind="committed"]')).to_have_count(3)
+    expect(page.locator(".time-axis")).to_be_in_viewport()
+
     victim = fresh.leader()
     row = f'#controls tr[data-peer="{victim}"]'
     click(page, "Kill", row)
     page.wait_for_selector('#health[data-level="degraded"]')
     page.wait_for_selector(f'.peer.role-leading.serving:not([data-peer="{victim}"])')
     assert page.evaluate(POSITIONS) == positions
+    click(page, "Tasks", "#tabs")
+    for peer in {1, 2, 3} - {victim}:
+        tree = page.locator(f'.task-tree[data-peer="{peer}"]')
+        expect(tree.locator(".cancelled")).to_contain_text("Cancelled the subtree of role: FOLLOWING")
+        expect(tree.locator(".cancelled")).to_contain_text(re.compile(r"Reason: \w"))
+        expect(tree.locator(".cancelled code", has_text="send to leader")).to_be_attached()
+        expanded = tree.locator("[open] > summary code")
+        expect(expanded).to_have_text(["peer", "election", re.compile("role: (LEADING|FOLLOWING)")])
+        expect(expanded.last).to_be_in_viewport()
+    assert_accessible(page)
+
     click(page, "Follow a write")
+    expect(page.locator('.timeline [data-kind="committed"]')).to_have_count(2)
     expect(page.locator('.timeline [data-kind="replied"]')).to_be_in_viewport()
     expect(page.locator('.timeline [data-kind="sent"]')).to_be_in_viewport()
     click(page, "Restart", row)
@@ -78,7 +104,7 @@ def test_election_and_synchronization(fresh):
     click(page, "Election", "#tabs")
     expect(page.locator("#which option").first).to_contain_text(f"peer {victim} joined")
     click(page, "Newer")
-    expect(page.locator(".rounds")).to_contain_text("gets a SNAP, a copy of the whole tree")
+    expect(page.locator(".rounds")).to_contain_text("gets a DIFF")
     assert_accessible(page)
 
     for act, shown in (
@@ -90,6 +116,21 @@ def test_election_and_synchronization(fresh):
         act()
         page.wait_for_selector(shown)
         assert page.evaluate(POSITIONS) == positions
+
+
+@pytest.mark.parametrize("screen", [LAPTOP, PHONE], ids=["laptop", "phone"])
+def test_picked_step_and_its_explanation_are_both_in_view(opened, screen):
+    page = opened.page
+    page.set_viewport_size(screen)
+    expect(page.locator(".transport")).to_have_text("links over TCP")
+    assert not page.locator("#controls .state").first.evaluate(IS_CLIPPED)
+    opened.tab("election")
+    expect(page.locator(".seq-established")).to_have_count(3)
+    for key in ("End", "Home"):
+        page.locator(".sequence").press(key)
+        for part in (".picked", ".seq.is-picked", ".heads"):
+            assert page.locator(part).evaluate(IS_ON_TOP), (key, part)
+    assert not page.locator(".sequence").evaluate(IS_CLIPPED)
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
@@ -105,10 +146,10 @@ def test_axe_finds_nothing_on_any_tab(opened, theme):
 
 def test_recording_opens_at_its_start_in_causal_order(opened, tmp_path):
     start, simulate = blocks(GUIDE, "sh")
-    assert start == "trioquorum ensemble\n"
+    assert start == "trioquorum ensemble --transport ws\n"
     subprocess.run([sys.executable, "-m", *shlex.split(simulate)], cwd=tmp_path, check=True, capture_output=True)
     page = opened.page
-    page.set_input_files("#recording", Path(tmp_path, "run.rec"))
+    opened.open_paused(Path(tmp_path, "run.rec"))
     expect(page.locator("#summary")).to_contain_text("Recording")
     expect(page.locator("#history output")).to_have_text("0.000 s")
     expect(page.locator("#health")).not_to_have_attribute("data-level", "down")
@@ -122,3 +163,8 @@ def test_recording_opens_at_its_start_in_causal_order(opened, tmp_path):
             assert words[5].rstrip(",") in looking, step
     assert looking == {"1", "2", "3"}
     assert_accessible(page)
+
+    page.emulate_media(reduced_motion="no-preference")
+    page.set_input_files("#recording", Path(tmp_path, "run.rec"))
+    expect(page.locator("#history button.main")).to_contain_text("Stop")
+    assert opened.leader()

@@ -38,7 +38,7 @@ def check_banner(page, level, pattern, folder):
 
 def test_banner_follows_the_ensemble_from_healthy_to_down_and_back(opened, tmp_path):
     page, leader = opened.page, opened.leader()
-    check_banner(page, "healthy", f"Healthy: all 3 peers serve, and peer {leader} leads", tmp_path)
+    check_banner(page, "healthy", "Healthy: all 3 peers are serving clients", tmp_path)
     opened.order(leader, "kill")
     reason = rf"peer {leader} has not responded since \d\d:\d\d:\d\d UTC, so one more failure stops the ensemble"
     check_banner(page, "degraded", f"Degraded: {reason}. Start peer {leader},", tmp_path)
@@ -114,7 +114,7 @@ REFUSAL = {"refusals": [{"action": "follow", "reason": "its history differs", "r
     [
         ({1: UNSEEN, 2: UNSEEN, 3: {"learners": [1, 2]}}, [], "healthy: .* cannot reach the admin port of peers 1, 2"),
         ({1: UNSEEN, 2: UNSEEN, 3: {"learners": [2]}}, [], "degraded: peer 1 has not responded"),
-        ({2: UNSEEN, 3: UNSEEN}, [], "healthy: .* peer 3 leads"),
+        ({2: UNSEEN, 3: UNSEEN}, [], "healthy: all 3 peers are serving"),
         ({1: {"unreached": [2]}, 2: UNSEEN, 3: UNSEEN}, [], "degraded: peer 2 has not responded"),
         ({1: LOOKING, 2: UNSEEN, 3: UNSEEN}, [], "down: there is no quorum, because peers 2, 3"),
         ({1: LOOKING | {"linked": [2]}, 2: UNSEEN, 3: UNSEEN}, [], "down: .* election is in progress"),

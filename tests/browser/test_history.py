@@ -153,7 +153,7 @@ def test_simulation_recording_shows_crashes_and_partitions(opened: Watched, tmp_
         (5.0, 3, PeerStarted(peer=3, last_zxid=0, accepted_epoch=1, current_epoch=1)),
         (6.0, 0, FaultInjected(fault="crash_all", what="every peer")),
     ]
-    page.set_input_files("#recording", simulated(tmp_path / "story.rec", timed_events))
+    opened.open_paused(simulated(tmp_path / "story.rec", timed_events))
     opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: a story. no peer is reachable")
     assert shown(opened) == ["unreachable"] * 3
@@ -244,7 +244,7 @@ def test_recording_with_unknown_frames_is_displayed(opened: Watched, tmp_path: P
     frames = [encode([1, each | {"wall_ms": 1000 + at, "mono_us": 0}]) for at, each in enumerate(strange)]
     (tmp_path / "strange.rec").write_bytes(HEAD + b"".join(frames))
     page = opened.page
-    page.set_input_files("#recording", tmp_path / "strange.rec")
+    opened.open_paused(tmp_path / "strange.rec")
     opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: <b>bold</b>")
     opened.tab("events")

@@ -461,3 +461,29 @@ def test_late_page_shows_only_the_latest_state_of_a_process_and_keeps_each_exit(
     for states in itertools.product(("running", "paused", "ended"), repeat=3):
         shown = run(modules, AFTER_STATES.replace("STATES", str(list(states))))
         assert shown == [states[-1] == "ended", states[-1] == "paused", states.count("ended")], states
+
+
+@pytest.mark.parametrize(
+    ("addresses", "names"),
+    [(["tcp://a:1", "ws://b:1", "ws://c:1"], ["TCP", "WebSocket"]), (["unix://a"], ["unix"]), ([None], [])],
+)
+def test_transports_are_named_after_the_members_addresses(modules, addresses, names):
+    members = [{"quorum": address, "election": address} for address in addresses]
+    assert modules.evaluate("async (it) => (await import('/model/quorum.js')).transportsOf(it)", members) == names
+
+
+@pytest.mark.parametrize("role", ["leading", "following", "observing"])
+def test_cancelled_role_is_the_last_one_of_the_current_process(modules, role):
+    def last_role_end(*facts):
+        frames = [{"peer": 1, "wall_ms": at, "fact": fact} for at, fact in enumerate(facts)]
+        script = "async (it) => (await import('/model/tasks.js')).lastRoleEnd(...it)"
+        return modules.evaluate(
+            script, [frames, 1, [{"id": 2, "quorum": "ws://a:1"}, {"id": 3, "quorum": "ws://a:12"}]]
+        )
+
+    began = {"event": "state_changed", "old": "looking", "new": role, "reason": "peer 3 was elected"}
+    ended = {"event": "state_changed", "old": role, "new": "looking", "reason": "ws://a:12: closed"}
+    assert last_role_end(began) is None
+    assert last_role_end(began, ended, {"event": "peer_started"}, began) is None
+    reason = "the link to peer 3 failed: closed"
+    assert last_role_end(ended, began, ended, began) == {"wall_ms": 2, "role": role, "reason": reason}

@@ -162,7 +162,7 @@ def test_timeline_scrubbing_and_recording_playback(opened: Watched, running: Run
     with page.expect_download() as download:
         page.click("#save")
     download.value.save_as(tmp_path / "live.rec")
-    page.set_input_files("#recording", tmp_path / "live.rec")
+    opened.open_paused(tmp_path / "live.rec")
     opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: live,")
     expect(page.locator("#controls")).to_be_hidden()
@@ -177,7 +177,7 @@ def test_simulation_recording_opens(opened: Watched, tmp_path: Path) -> None:
     page = opened.page
     command = [sys.executable, "-m", "trioquorum", "simulate", "--seed", "7", "--record", str(tmp_path / "seven.rec")]
     subprocess.run(command, check=True, capture_output=True, timeout=120)
-    page.set_input_files("#recording", tmp_path / "seven.rec")
+    opened.open_paused(tmp_path / "seven.rec")
     opened.show_end_of_recording()
     expect(page.locator("#summary")).to_contain_text("Recording: seed 7")
     opened.tab("election")
@@ -198,7 +198,7 @@ def test_chart_readout_follows_cursor(opened: Watched) -> None:
     page = opened.page
     opened.tab("charts")
     chart = page.locator(".chart", has_text="Sessions")
-    expect(chart.locator(".readout")).to_contain_text("3:")
+    expect(chart.locator(".readout")).to_contain_text("peer 3:")
     chart.locator("canvas").focus()
     page.keyboard.press("ArrowRight")
     expect(chart.locator(".readout")).to_contain_text(":", timeout=WITHIN_MS)

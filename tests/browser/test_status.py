@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from trioquorum.client.blocking import Client
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -35,7 +36,7 @@ def test_isolated_leader_is_not_shown_as_healthy(opened: Watched) -> None:
     page.click(".offer .back")
     page.click("#heal")
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving:not(.gone)')
-    expect(news).to_contain_text("all 3 peers are healthy")
+    expect(news).to_contain_text("No peer reports a problem")
 
 
 def test_onboarding_hints_work_and_can_be_dismissed(opened: Watched) -> None:
@@ -47,12 +48,27 @@ def test_onboarding_hints_work_and_can_be_dismissed(opened: Watched) -> None:
     expect(page.locator("#summary")).to_contain_text("In the past")
     expect(page.locator(".view-election")).to_be_visible()
     page.get_by_role("button", name="Follow a write").click()
-    expect(page.locator(".follow")).to_contain_text("to /hello")
+    expect(page.locator(".follow summary")).to_contain_text("to /traced-")
     expect(page.locator('.timeline [data-kind="committed"]')).to_have_count(2)
     page.get_by_role("button", name="Close the hints").click()
     page.reload()
     opened.leader()
     expect(page.locator(".hints")).to_have_count(0)
+    page.get_by_role("button", name="Hints").click()
+    expect(page.get_by_role("button", name="Follow a write")).to_be_visible()
+
+
+def test_following_a_write_changes_no_existing_znode(opened: Watched, running: RunningEnsemble) -> None:
+    with Client(running.hosts) as client:
+        paths = [client.create(path, b"mine") for path in ("/hello", "/traced-")]
+        for _ in range(2):  # The second write must also spare the znode of the first.
+            before = [client.get(path) for path in paths]
+            opened.page.get_by_role("button", name="Follow a write").click()
+            summary = opened.page.locator(".follow summary").filter(has_not_text=f"{paths[-1]} as").inner_text()
+            assert [client.get(path) for path in paths] == before
+            paths.append(summary.split()[2])
+            client.sync("/")
+            assert client.exists(paths[-1]).ephemeral_owner
 
 
 def test_page_shows_events_from_before_load(opened: Watched, running: RunningEnsemble, browser: Browser) -> None:

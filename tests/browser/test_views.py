@@ -156,7 +156,7 @@ def test_real_election_explanation_matches_cli(opened: Watched, running: Running
     opened.tab("election")
     page.check("#every-step")
     expect(page.locator(".election-summary")).to_contain_text(f"peer {new} was elected in round")
-    expect(page.locator(".facts")).to_contain_text("needs 2 of 3 votes")
+    expect(page.locator(".quorum")).to_contain_text("2 of 3 votes")
     expect(page.locator(".quorum li")).to_have_count(2)
     expect(page.locator(".votes li", has_text=f"peer {survivor}").last).to_contain_text(str(new))
     expect(page.locator(".tally").last).to_contain_text(f"for peer {new}")
@@ -242,11 +242,11 @@ def test_collapsed_task_tree_stays_collapsed(opened: Watched) -> None:
     page = opened.page
     opened.tab("tasks")
     tree = page.locator('.task-tree[data-peer="1"]')
-    expect(tree.locator("code", has_text="log writer")).to_be_visible()
-    tree.locator("summary").first.click()
-    expect(tree.locator("code", has_text="log writer")).to_be_hidden()
+    expect(tree.locator("code", has_text="election rounds")).to_be_visible()
+    tree.locator('[data-path="/peer"] > summary').click()
+    expect(tree.locator("code", has_text="election rounds")).to_be_hidden()
     page.fill('[aria-label="Find a task by its name"]', "Log Writer")  # draws all anew
-    expect(page.locator('.task-tree[data-peer="2"] code.found')).to_have_text("log writer")
+    expect(page.locator('.task-tree[data-peer="2"] code.found:visible')).to_have_text("log writer")
     expect(tree.locator("code", has_text="log writer")).to_be_hidden()
 
 

@@ -32,7 +32,7 @@ export function healthOf(scene) {
   if (unseen.includes(leader) && unseen.some((id) => scene.states.get(id).role !== "unknown")) {
     return { level: "unknown", reason: `the reachable peers still follow peer ${leader}`, remedy };
   }
-  const reason = ids.length === 1 ? "the server is serving clients" : `all ${ids.length} peers serve, and peer ${leader} leads`;
+  const reason = ids.length === 1 ? "the server is serving clients" : `all ${ids.length} peers are serving clients`;
   return { level: "healthy", reason, remedy };
 }
 

@@ -2,6 +2,7 @@
 import { lastLosses, missedIn } from "./crash_times.js";
 import { HISTORY_MS, PeerLog, after, byTime, firstFrom } from "./log.js";
 import { blank, fold, crashedBy } from "./state.js";
+import { endsRole } from "./tasks.js";
 
 const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
 const CONNECT_MS = 2500; // peers that have not responded this long after the page learned of any count as unreachable
@@ -67,6 +68,12 @@ export class Model extends EventTarget {
 
   tasks(id) {
     return this.#known(id).tasks;
+  }
+
+  /** A peer's task tree during the role that ended at `wall_ms`; null if the page did not request it then. */
+  tasksBefore(id, wall_ms) {
+    const { endedRole } = this.#known(id);
+    return endedRole && endedRole.wall_ms === wall_ms ? endedRole.tasks : null;
   }
 
   /** Sides of the partition in force at the shown time, as far as the page knows. */
@@ -139,6 +146,7 @@ export class Model extends EventTarget {
       this.#remember(peer, frame.events, []);
     } else if (frame.frame === "tasks") {
       peer.tasks = frame.tasks;
+      peer.tasks_ms = frame.wall_ms;
     } else if (frame.frame === "clients") {
       peer.clients = frame;
     } else if (frame.frame === "problem" && frame.what === "clients") {
@@ -150,6 +158,7 @@ export class Model extends EventTarget {
       this.#adopt(peer, frame);
     } else if (frame.frame === "event") {
       frame.peer = id;
+      if (endsRole(frame.fact) && peer.tasks_ms >= peer.now.since_ms) peer.endedRole = { wall_ms: frame.wall_ms, tasks: peer.tasks };
       const unknown = peer.log.add(frame);
       this.#missed(missedIn([frame], peer.now.leader));
       fold(peer.now, frame); // Fold duplicates too: frames from a history reply were only logged, not folded.
@@ -193,7 +202,7 @@ export class Model extends EventTarget {
 
   #adopt(peer, frame) {
     const { paused } = peer.now;
-    peer.tasks = frame.tasks ?? peer.tasks;
+    if (frame.tasks) Object.assign(peer, { tasks: frame.tasks, tasks_ms: frame.wall_ms });
     fold(peer.now, frame);
     peer.now.paused = paused;
     peer.log.add({ ...frame, tasks: null, peer: peer.id }); // keeping a task tree per snapshot would use too much memory
@@ -299,7 +308,7 @@ export class Model extends EventTarget {
   }
 }
 
-const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0, ended_ms: Infinity });
+const fresh = (id, bounded) => ({ id, link: "dialling", tasks: null, tasks_ms: 0, endedRole: null, clients: { clients: [], left_out: 0 }, log: new PeerLog(id, bounded), now: blank(id), received_ms: 0, ended_ms: Infinity });
 
 /** A frame without the `peer` field that the model added; a snapshot has its own. */
 function asReceived(frame) {

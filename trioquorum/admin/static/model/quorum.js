@@ -1,6 +1,8 @@
-// Quorum rules, and the sides of a partition. Pure.
+// Quorum rules, the members' addresses, and the sides of a partition. Pure.
 
 /** @typedef {{id: number, role: string, weight: number, group: ?number}} Member */
+
+const TRANSPORTS = new Map(Object.entries({ tcp: "TCP", tls: "TLS", ws: "WebSocket", wss: "secure WebSocket" }));
 
 const sum = (numbers) => numbers.reduce((all, each) => all + each, 0);
 
@@ -38,6 +40,12 @@ export function addressOf({ client, quorum }) {
   const [host, port] = parts(client);
   if (!host) return own;
   return `${["0.0.0.0", "[::]", "::"].includes(host) ? own : host}:${port}`;
+}
+
+/** The names of the transports of the members' quorum and election links. An unknown transport is named by its scheme. */
+export function transportsOf(members) {
+  const schemes = members.flatMap(({ quorum, election }) => [quorum, election]).map((address) => /^([\w+.-]+):\/\//.exec(address)?.[1]);
+  return [...new Set(schemes)].filter(Boolean).sort().map((scheme) => TRANSPORTS.get(scheme) ?? scheme);
 }
 
 /** The name of the side of a partition that a peer is on, "A" for the first; empty for a peer on no side. */

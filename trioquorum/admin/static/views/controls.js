@@ -74,8 +74,8 @@ function row(id, order) {
 }
 
 function update(tr, { state, code }) {
-  const text = `${LOOKS[state] ?? ""} ${code === null ? state : `${state} (${code})`}`;
-  tr.querySelector(".state").textContent = text;
+  const sign = el("span", { class: "sign" }, `${LOOKS[state] ?? ""} `);
+  tr.querySelector(".state").replaceChildren(sign, code === null ? state : `${state} (${code})`);
   const may = { kill: state !== "ended", pause: state === "running", resume: state === "paused", restart: true };
   for (const each of tr.querySelectorAll("button")) {
     each.disabled = !may[each.dataset.do];

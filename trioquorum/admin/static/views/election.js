@@ -1,17 +1,17 @@
 // An election explained: in one sentence, as a sequence diagram one can scroll and step through, and round by round.
 import { button, clock, el, whileShown } from "./dom.js";
 import { rounds } from "./rounds.js";
-import { columnFor, diagram, drawable, heads } from "./sequence.js";
+import { columnFor, diagram, drawable, heads, widthOf } from "./sequence.js";
 import { paced, styled, told, who } from "./event_text.js";
 import { lifeBefore, stepsOf, summaryOf } from "../model/elections.js";
 import { newestOf } from "../model/replay.js";
-import { quorumText } from "../model/quorum.js";
-import { lasted, peersText } from "../model/words.js";
+import { peersText } from "../model/words.js";
 
 const QUIET = new Set(["link_up", "link_down"]);
 const NONE = "There is no election in the recorded time.";
 const STEP_KEYS = { ArrowDown: 1, ArrowUp: -1, PageDown: 10, PageUp: -10, Home: -Infinity, End: Infinity };
 const NEAR_PX = 40;
+const INLINE_STEPS_MAX = 80; // a longer diagram gets its own scrollbar, so that the rounds below it stay within reach
 
 /** The view; see `Explained` for what it shows. */
 export function mount(root, { model, book }) {
@@ -28,7 +28,6 @@ class Explained {
   #which = el("select", { id: "which", "aria-label": "Which election" });
   #every = el("input", { type: "checkbox", id: "every-step" });
   #said = el("p", { class: "election-summary", "aria-live": "polite" });
-  #facts = el("ul", { class: "facts" });
   #drawing = el("div", {
     class: "sequence",
     tabindex: 0,
@@ -55,10 +54,9 @@ class Explained {
     root.append(
       el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " include links")),
       this.#said,
-      this.#facts,
       this.#drawing,
-      el("div", { class: "row" }, this.#moment, this.#picked),
       this.#rounds,
+      el("div", { class: "row explanation" }, this.#picked, this.#moment),
     );
     this.#which.addEventListener("change", () => this.#choose(Number(this.#which.value)));
     this.#every.addEventListener("change", () => this.render());
@@ -125,7 +123,6 @@ class Explained {
 
   #draw(election, availableWidth, life) {
     this.#said.textContent = election ? summaryOf(election) : NONE;
-    this.#facts.replaceChildren(...(election ? facts(election, this.#model.members) : []));
     this.#drawing.hidden = !election;
     const all = election ? stepsOf(election) : [];
     const steps = all.filter(({ frame }) => this.#every.checked || !QUIET.has(frame.fact.event));
@@ -135,6 +132,7 @@ class Explained {
     const newest = isAtEnd(this.#drawing) && election && !election.over;
     const scale = { began_ms: election?.began_ms, column, life };
     this.#drawing.replaceChildren(...(election ? [heads(ids, column), diagram(this.#steps, ids, scale)] : []));
+    this.#drawing.classList.toggle("scrolls", this.#steps.length > INLINE_STEPS_MAX || widthOf(ids, column) > availableWidth);
     if (newest) this.#drawing.scrollTop = this.#drawing.scrollHeight;
     this.#rounds.replaceChildren(...(election ? rounds(election, all, steps, this.#model.members) : []));
     this.#picks(this.#steps.some(({ key }) => key === this.#pick) ? this.#pick : null);
@@ -159,7 +157,7 @@ class Explained {
     const next = Math.max(0, Math.min(this.#steps.length - 1, at + by));
     this.#picks(this.#steps[next].key);
     const drawn = this.#drawing.querySelector(`[data-step="${this.#pick}"]`);
-    if (drawn) within(this.#drawing, drawn);
+    drawn?.scrollIntoView({ block: "nearest" });
   }
 
   #picks(key) {
@@ -183,7 +181,7 @@ class Explained {
             " ",
             ...told(step.text),
           ]
-        : [el("span", { class: "dim" }, "Pick a step to read it here, and to see the ensemble as it was then.")]),
+        : [el("span", { class: "dim" }, "Pick a step in the diagram to read its explanation here.")]),
     );
   }
 
@@ -198,30 +196,4 @@ function endOf({ leader, heir, round, joined, peers }) {
   return joined ? `${peersText(peers)} joined ${leader}` : `peer ${leader}, round ${round}`;
 }
 
-function facts({ leader, round, voters, elected_ms, epoch, took_ms, frames }, members) {
-  const received = frames.filter(({ fact }) => fact.event === "vote_heard");
-  const ignored = received.filter(({ fact }) => fact.outcome.startsWith("ignored"));
-  const needed = quorumText(members);
-  const each = [
-    leader !== null && ["Elected", `peer ${leader}, round ${round}`],
-    [
-      "Quorum",
-      [needed && `needs ${needed}`, voters.length && peersText(voters)].filter(Boolean).join("; ") || "not known",
-    ],
-    elected_ms !== null && ["Agreed after", lasted(elected_ms)],
-    took_ms !== null && ["Served after", `${lasted(took_ms)}, epoch ${epoch}`],
-    ["Votes received", `${received.length}, ${ignored.length} ignored`],
-  ];
-  return each
-    .filter(Boolean)
-    .map(([name, value]) => el("li", {}, el("span", { class: "dim" }, name), el("b", { class: "num" }, value)));
-}
-
 const isAtEnd = (place) => place.scrollTop + place.clientHeight >= place.scrollHeight - NEAR_PX;
-
-/** Scroll `place`, but not its ancestors, until `inner` is visible. */
-function within(place, inner) {
-  const [outer, at] = [place.getBoundingClientRect(), inner.getBoundingClientRect()];
-  if (at.top < outer.top + NEAR_PX) place.scrollTop -= outer.top + NEAR_PX - at.top;
-  else if (at.bottom > outer.bottom) place.scrollTop += at.bottom - outer.bottom + 4;
-}

@@ -4,7 +4,7 @@ import { colour, el } from "./dom.js";
 
 const WAIT_MS = 3000; // time to wait for all peers to report the commit
 
-/** `root` is shown at the node that was written. */
+/** The trace of the last write that was passed to `follow`, drawn in `root`. */
 export class Follower {
   root = el("details", { class: "follow", hidden: true });
   #path = "";
@@ -36,7 +36,7 @@ export class Follower {
       const after_ms = (committed.at(-1)?.ms ?? replied_ms) - sent_ms;
       const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all reachable peers";
       const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
-      this.root.replaceChildren(summary, timeline(steps, sent_ms));
+      this.root.replaceChildren(summary, ...timeline(steps, sent_ms));
       this.#reveal();
       if (missing > 0 && Date.now() < this.#until) setTimeout(show, 120);
     };
@@ -71,13 +71,18 @@ export class Follower {
   }
 }
 
+/** The list of steps, each with its position in time, and the time axis below it. */
 function timeline(steps, began_ms) {
   const last_ms = Math.max(1, ...steps.map(({ ms }) => ms - began_ms));
-  return el("ol", { class: "timeline" }, steps.map(({ ms, who, kind, text }) => {
-    const dot = el("span", { class: `dot dot-${kind}` });
-    dot.style.marginLeft = `${(Math.max(0, ms - began_ms) / last_ms) * 60}%`;
+  const rows = steps.map(({ ms, who, kind, text }) => {
+    const elapsed = el("span", { class: "elapsed" });
+    elapsed.style.width = `${(Math.max(0, ms - began_ms) / last_ms) * 100}%`;
+    const lane = el("span", { class: "lane" }, elapsed, el("span", { class: `dot dot-${kind}` }));
+    lane.style.setProperty("--own", colour(who === "browser" ? 0 : who));
     const name = el("b", {}, who === "browser" ? "this page" : `peer ${who}`);
     if (who !== "browser") name.style.color = colour(who);
-    return el("li", { "data-kind": kind }, el("span", { class: "num dim at" }, `+${ms - began_ms} ms`), name, ` ${text}`, el("div", {}, dot));
-  }));
+    return el("li", { "data-kind": kind }, el("span", { class: "num dim at" }, `+${ms - began_ms} ms`), el("span", {}, name, ` ${text}`), lane);
+  });
+  const ends = el("div", {}, el("span", {}, "0"), el("span", {}, `${last_ms} ms`));
+  return [el("ol", { class: "timeline" }, rows), el("div", { class: "time-axis dim num" }, ends)];
 }

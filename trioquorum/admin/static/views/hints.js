@@ -4,11 +4,9 @@ import { leaderOf } from "../model/diagnosis.js";
 import { timeText } from "../model/words.js";
 
 const KEPT_AS = "hints";
-const WRITTEN = "/hello";
 
-/** The hints; they are gone for good once the user has closed them. */
+/** Mount the hints. Once the user has closed them, a button in the header brings them back. */
 export function mount(root, context) {
-  if (localStorage.getItem(KEPT_AS) === "seen") return;
   const { model, toast } = context;
   const kill = () => {
     if (!model.live) return toast("This is the past. Go back to now first.");
@@ -23,21 +21,29 @@ export function mount(root, context) {
   const follow = () => {
     context.showBesideTree();
     location.hash = "tree";
-    context.write(WRITTEN, `It is ${timeText(Date.now())}.`);
+    context.traceWrite(`It is ${timeText(Date.now())}.`);
   };
   const steps = [
     ["Kill the leader", kill, "The others elect a new one in a moment"],
     ["Watch the votes", watch, "Replay the last election in slow motion"],
-    ["Follow a write", follow, "From this page to every peer"],
+    ["Follow a write", follow, "Create a temporary znode, and trace it from this page to every peer"],
   ];
-  const close = button("✕", () => {
-    localStorage.setItem(KEPT_AS, "seen");
-    hints.remove();
-  }, { class: "close", "aria-label": "Close the hints", title: "Close the hints" });
+  const show = (visible) => {
+    localStorage.setItem(KEPT_AS, visible ? "shown" : "seen");
+    reopen.hidden = visible;
+    if (visible) root.prepend(hints);
+    else hints.remove();
+  };
+  const reopen = button("Hints", () => show(true), { title: "Show the first steps again" });
+  const close = button("✕", () => show(false), { class: "close", "aria-label": "Close the hints", title: "Close the hints" });
   const hints = el("section", { class: "hints", "aria-label": "First steps" },
     el("h2", {}, "New here?"),
     el("ol", {}, steps.map(([name, act, why]) => el("li", {}, button(name, act, { title: why })))),
     close);
-  root.prepend(hints);
-  model.addEventListener("loaded", () => hints.remove());
+  document.getElementById("fold").before(reopen);
+  show(localStorage.getItem(KEPT_AS) !== "seen");
+  model.addEventListener("loaded", () => {
+    hints.remove();
+    reopen.remove();
+  });
 }

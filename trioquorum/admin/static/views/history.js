@@ -72,7 +72,8 @@ export function mount(root, context) {
     slider.setAttribute("aria-valuetext", shown.textContent);
     play.textContent = player.playing ? "❚❚ Stop" : "► Play";
     play.disabled = model.live;
-    live.classList.toggle("main", !model.live);
+    play.classList.toggle("main", model.recording !== null);
+    live.classList.toggle("main", !model.live && !model.recording);
     live.textContent = model.recording ? "✕ Close" : "● Live";
     live.title = model.recording ? "Close the recording: back to live" : "Show the live state";
     save.disabled = model.recording !== null;
@@ -82,6 +83,12 @@ export function mount(root, context) {
   model.addEventListener("change", soon);
   for (const kind of ["time", "loaded"]) model.addEventListener(kind, render);
   player.addEventListener("change", render);
+  // Nothing is known of the peers at the first instant of a recording, so it starts playing at once.
+  model.addEventListener("loaded", () => {
+    speedIs(speed, 1);
+    if (!matchMedia("(prefers-reduced-motion: reduce)").matches) player.play();
+  });
+  new ResizeObserver(() => document.body.style.setProperty("--history-height", `${root.offsetHeight}px`)).observe(root);
   setInterval(() => timeline.again(), AGAIN_MS);
   render();
 }

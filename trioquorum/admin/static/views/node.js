@@ -175,17 +175,6 @@ export class NodeView {
     else if (this.#watching.has(path)) this.session.getData(path, true).catch(() => {});
   }
 
-  /** Write text to a node, creating it if necessary, and show the write's timeline. */
-  async put(path, text) {
-    const data = encoded(text);
-    this.#tabs.select("data");
-    this.#follower.root.open = true;
-    await this.#write(path, () => this.session.setData(path, data, -1).catch((error) => {
-      if (error.code !== NO_NODE) throw error;
-      return this.session.create(path, data, 0, OPEN_ACL);
-    }));
-  }
-
   #fill(path, { data, stat }) {
     if (!this.#editor.dirty) {
       this.#editor.show(data ?? new Uint8Array());

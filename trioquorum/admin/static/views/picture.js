@@ -4,7 +4,7 @@ import { colour, el, svg } from "./dom.js";
 import { PeerShape } from "./peer.js";
 import { placed } from "./places.js";
 import { diagnose } from "../model/diagnosis.js";
-import { arePartitioned, addressOf, sideOf } from "../model/quorum.js";
+import { arePartitioned, addressOf, sideOf, transportsOf } from "../model/quorum.js";
 
 const JUMP_MS = 1500; // a longer step of the shown time is a jump, which is not animated
 const FAULT_LABEL_MS = 4000; // how long the label of a simulated fault is shown
@@ -27,6 +27,7 @@ class Picture {
   #canvas = svg("svg", { class: "ensemble", role: "group", "aria-label": "The peers of the ensemble and their links" });
   #layers = Object.fromEntries(["links", "flights", "peers"].map((name) => [name, svg("g", { class: name })]));
   #struck = el("p", { class: "struck", hidden: true });
+  #transports = el("b");
   #area;
   #flights;
   #places = new Map();
@@ -41,7 +42,8 @@ class Picture {
     const slow = el("input", { type: "checkbox", id: "slow" });
     const traced = el("input", { type: "checkbox", id: "traced", checked: true });
     this.#canvas.append(...Object.values(this.#layers));
-    this.#area = el("div", { class: "picture-area" }, this.#canvas, this.#struck);
+    const transport = el("p", { class: "transport" }, el("span", { class: "dim" }, "links over "), this.#transports);
+    this.#area = el("div", { class: "picture-area" }, this.#canvas, transport, this.#struck);
     root.append(this.#area, el("div", { class: "picture-bar row" }, legend(), el("span", { class: "grow" }),
       el("label", {}, slow, " slow motion"), el("label", { class: "sign" }, traced, sign(PACKET(), "transactions"))));
     this.#flights = new Flights(this.#layers.flights, () => slow.checked);
@@ -72,6 +74,8 @@ class Picture {
     }
     this.#link(links(ids, states, groups));
     this.#strike();
+    const transports = ids.length > 1 ? transportsOf(scene.members).join(", ") : "";
+    if (this.#transports.textContent !== transports) this.#transports.textContent = transports;
   }
 
   /** A peer's diagnosis. At the start of a recording nothing is known of a peer, which does not make it unreachable. */

@@ -1,5 +1,6 @@
 // One chart on a canvas: one line per peer, distinguished by colour, dashes and the number at its end.
 import { clock, dash, el } from "./dom.js";
+import { who } from "./event_text.js";
 
 const GAP_MS = 3000; // samples farther apart than this are not joined
 const PAD = { left: 44, right: 18, top: 14, bottom: 18 };
@@ -157,13 +158,14 @@ export class Plot {
         const point = at_ms === null ? points.at(-1) : points.findLast(({ ms }) => ms <= at_ms);
         if (!point || point.value === null || (at_ms !== null && at_ms - point.ms > GAP_MS)) return null;
         const more = point.upper === null ? "" : ` / ${point.upper.toFixed(digits)}`;
-        return `${id}: ${point.value.toFixed(digits)}${more}`;
+        return { id, text: `${point.value.toFixed(digits)}${more}` };
       })
       .filter(Boolean);
     const leader = at_ms === null ? null : eras.findLast(({ from_ms, to_ms }) => from_ms <= at_ms && at_ms < to_ms);
     const when = at_ms === null ? "" : `${clock(at_ms)}  ${leader ? `★${leader.leader}` : "no leader"}  `;
-    this.#readout.textContent = `${when}${values.join("  ") || (when && "no samples")}`;
-    const said = values.length ? `peer ${values.join(", peer ")}` : "no samples";
+    const shown = values.map(({ id, text }) => el("span", {}, who(id), `: ${text} `));
+    this.#readout.replaceChildren(el("span", { class: "cursor-time" }, when), ...shown, when && !shown.length ? "no samples" : "");
+    const said = values.map(({ id, text }) => `peer ${id}: ${text}`).join(", ") || "no samples";
     this.#canvas.setAttribute("aria-label", `${title} ${unit}${at_ms === null ? "" : ` at ${clock(at_ms)}`}: ${said}`);
   }
 

@@ -3,11 +3,11 @@ import { colour, svg } from "./dom.js";
 import { lifeAfter } from "../model/elections.js";
 import { advantage } from "../model/words.js";
 
-const COLUMN_MIN = 100;
-const COLUMN_MAX = 190;
+const COLUMN_MIN = 88;
+const COLUMN_MAX = 220;
 const ROW = 24;
 const TOP = 10;
-const LEFT = 62;
+const LEFT = 56;
 const LETTER = 6.3; // approximate width of a character in a mark, in pixels
 const STEPS_MAX = 500;
 
@@ -37,14 +37,17 @@ export const drawable = ({ frame: { fact } }) =>
 
 /** The width of a column, given the available space. */
 export const columnFor = (availableWidth, peers) =>
-  Math.max(COLUMN_MIN, Math.min(COLUMN_MAX, Math.floor((availableWidth - LEFT - 8) / Math.max(1, peers))));
+  Math.max(COLUMN_MIN, Math.min(COLUMN_MAX, Math.floor((availableWidth - LEFT) / Math.max(1, peers))));
+
+/** The width of a diagram with one column for each of `ids`. */
+export const widthOf = (ids, column) => LEFT + column * ids.length;
 
 /**
  * The names of the peers, as the head of a diagram of the same column width.
  * @returns {SVGElement}
  */
 export function heads(ids, column) {
-  const width = LEFT + column * ids.length;
+  const width = widthOf(ids, column);
   return svg(
     "svg",
     { width, height: 28, viewBox: `0 0 ${width} 28`, class: "heads", "aria-hidden": "true" },
@@ -77,7 +80,7 @@ export function diagram(steps, ids, { began_ms, column, life }) {
     began_ms,
     life,
     height: TOP + ROW * (drawn.length + 0.5),
-    width: LEFT + column * ids.length,
+    width: widthOf(ids, column),
     x: (id) => LEFT + column * (ids.indexOf(id) + 0.5),
     y: (at) => TOP + ROW * (at + 0.5),
   };
@@ -190,5 +193,6 @@ function mark({ frame: { peer, fact } }, { ids, x, column }, y) {
   const wide = Math.min(column - 6, text.length * LETTER + 16);
   const box = svg("rect", { x: x(peer) - wide / 2, y: y - 9, width: wide, height: 18, rx: 9, class: "mark" });
   box.style.stroke = colour(peer);
-  return [box, svg("text", { x: x(peer), y: y + 4, "text-anchor": "middle", class: "mark-text" }, text)];
+  const squeezed = text.length * LETTER > wide - 12 ? { textLength: wide - 10, lengthAdjust: "spacingAndGlyphs" } : {};
+  return [box, svg("text", { x: x(peer), y: y + 4, "text-anchor": "middle", class: "mark-text", ...squeezed }, text)];
 }

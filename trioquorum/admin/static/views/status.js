@@ -1,4 +1,4 @@
-// The status at the shown time: the leader, each peer's problem and what it waits for, and the last election.
+// The status at the shown time: each peer's problem and what it waits for, and the last election.
 import { button, el } from "./dom.js";
 import { paced, who } from "./event_text.js";
 import { degradationsOf, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
@@ -32,7 +32,7 @@ export function mount(root, context) {
     if (offer.hidden) return;
     const text = election.joined
       ? `Last joined: peer ${election.leader}, in ${lasted(election.elected_ms)}.`
-      : `Peer ${election.leader} was elected in ${lasted(election.elected_ms)}${election.because && `: ${election.because}`}.`;
+      : `Peer ${election.leader} was elected in ${lasted(election.elected_ms)}.`;
     if (said.textContent !== text) said.textContent = text;
     see.classList.toggle("main", model.live && Date.now() - election.began_ms < FRESH_MS);
   });
@@ -56,9 +56,8 @@ function news(scene, live) {
   }
   const leader = leaderOf(scene);
   if (!found.length && leader) {
-    const all = scene.states.size;
-    const told = `leads epoch ${leader.epoch} ${time(leader.since_ms)}; all ${all} peers ${live ? "are healthy" : "were healthy"}.`;
-    found.push(line("well", "well", [who(leader.id), ` ${told}`]));
+    const epoch = leader.since_ms > 0 ? ` Epoch ${leader.epoch} began at ${timeText(leader.since_ms)}.` : "";
+    found.push(line("well", "well", [`No peer ${live ? "reports" : "reported"} a problem.${epoch}`]));
   }
   return found;
 }

@@ -1,18 +1,20 @@
 // The nursery tree of each peer: Trio tasks, and what their nurseries hold. Requested only while the view is visible.
 import { el, whileShown } from "./dom.js";
 import { paced, styled, who } from "./event_text.js";
+import { countBelow, findTasks, isRoleTask, lastRoleEnd, peerTaskOf, without } from "../model/tasks.js";
+import { timeText } from "../model/words.js";
 
 const ASK_MS = 2000;
 const LEAD =
-  "Every peer is a tree of tasks. A task waits for all the tasks in its nurseries; when a role ends, its whole " +
-  "subtree is cancelled. This view is always live, updated every two seconds, whatever time is selected.";
+  "Each peer is a tree of Trio tasks, and each dashed line is a nursery. When a role ends, its subtree is cancelled, " +
+  "while the election keeps running. This view always shows the present.";
 
 /** The view. */
-export function mount(root, { model, feeds }) {
+export function mount(root, { model, feeds, book }) {
   styled("/views/tasks.css");
   const words = el("input", { type: "search", placeholder: "find a task", "aria-label": "Find a task by its name" });
   const trees = el("div", { class: "task-trees" });
-  root.append(el("p", { class: "dim lead" }, LEAD), el("div", { class: "row" }, words), trees);
+  root.append(el("div", { class: "row" }, el("p", { class: "dim lead" }, LEAD), words), trees);
   let timer = null;
   const ask = () => {
     if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "tasks" });
@@ -21,8 +23,10 @@ export function mount(root, { model, feeds }) {
   const draw = () => {
     for (const id of model.ids()) {
       if (!drawn.has(id)) drawn.set(id, new Tree(id, trees));
-      const known = model.recording || model.link(id) === "live";
-      drawn.get(id).show(known ? model.tasks(id) : null, words.value.trim().toLowerCase());
+      const tree = model.link(id) === "live" ? model.tasks(id) : null;
+      const roleEnd = tree && lastRoleEnd(book.frames, id, model.members);
+      if (tree) drawn.get(id).show(tree, roleEnd, model.tasksBefore(id, roleEnd?.wall_ms), words.value.trim().toLowerCase());
+      else drawn.get(id).clear(model.recording ? "A recording holds no tasks." : "This page cannot reach the peer.");
     }
   };
   words.addEventListener("input", draw);
@@ -39,74 +43,112 @@ export function mount(root, { model, feeds }) {
   };
 }
 
-/** Tasks of one peer. What the user folded stays folded, and what is new is marked for a moment. */
+/** The tasks of one peer. Branches stay as the user has set them, and new tasks are highlighted for a moment. */
 class Tree {
-  #place;
+  #root;
   #count = el("span", { class: "dim num" });
-  #folded = new Set();
-  #before = null; // paths of the tasks that were shown last
+  #toggled = new Map(); // path -> whether the user has opened or closed that branch
+  #paths = null; // the paths of the tasks that are shown
+  #previousPaths = null;
+  #query = "";
   #last = "";
 
   constructor(id, parent) {
-    this.#place = el("div", { class: "task-tree", "data-peer": id });
-    parent.append(el("section", {}, el("h3", {}, who(id), " ", this.#count), this.#place));
+    this.#root = el("div", { class: "task-tree", "data-peer": id });
+    parent.append(el("section", {}, el("h3", {}, who(id), " ", this.#count), this.#root));
     // Keys click as well. "toggle" would come later, perhaps after everything was redrawn.
-    this.#place.addEventListener("click", ({ target }) => {
+    this.#root.addEventListener("click", ({ target }) => {
       const details = target.closest("summary")?.parentElement;
-      if (details?.open) this.#folded.add(details.dataset.path);
-      else if (details) this.#folded.delete(details.dataset.path);
+      if (details) this.#toggled.set(details.dataset.path, !details.open);
     });
   }
 
-  show(tree, wanted) {
-    const key = `${wanted}|${JSON.stringify(tree)}`;
-    if (key === this.#last) return;
-    this.#last = key;
-    if (!tree) {
-      this.#count.textContent = "";
-      this.#before = null;
-      this.#place.replaceChildren(el("p", { class: "dim" }, "not known"));
-      return;
-    }
-    const paths = new Set();
-    this.#place.replaceChildren(el("ul", {}, this.#item(tree, "", wanted, paths)));
-    this.#count.textContent = `${count(tree)} tasks`;
-    this.#before = paths;
+  /** Replace the tree with the reason why it is unknown. */
+  clear(reason) {
+    if (reason === this.#last) return;
+    this.#last = reason;
+    this.#paths = null;
+    this.#count.textContent = "";
+    this.#root.replaceChildren(el("p", { class: "dim" }, reason));
   }
 
-  #item({ name, nurseries, left_out }, above, wanted, paths) {
-    const path = unique(`${above}/${name}`, paths);
-    const fresh = this.#before !== null && !this.#before.has(path);
-    const found = wanted && name.toLowerCase().includes(wanted);
-    const label = el(
-      "code",
-      { title: name, class: [fresh && "fresh", found && "found"].filter(Boolean).join(" ") || null },
-      short(name),
-    );
-    const more = left_out ? el("span", { class: "dim" }, ` and ${left_out} more`) : null;
-    if (!nurseries.some((children) => children.length)) return el("li", {}, label, more);
-    const inside = nurseries.map((children) =>
-      el(
-        "ul",
-        { class: "nursery" },
-        children.map((child) => this.#item(child, path, wanted, paths)),
-      ),
-    );
-    const open = !this.#folded.has(path);
-    return el("li", {}, el("details", { open, "data-path": path }, el("summary", {}, label, more), inside));
+  /** Draw a process's tree. `roleEnd` describes its previous role, and `oldTree` the tree during that role. */
+  show(tree, roleEnd, oldTree, query) {
+    const key = `${query}|${roleEnd?.wall_ms}|${JSON.stringify(tree)}`;
+    if (key === this.#last) return;
+    this.#last = key;
+    this.#query = query;
+    this.#previousPaths = this.#paths;
+    this.#paths = new Set();
+    const peer = peerTaskOf(tree);
+    const outside = peer === tree ? null : this.#group("rest of the process", without(tree, [peer]));
+    this.#root.replaceChildren(el("ul", {}, this.#peer(peer), outside));
+    if (roleEnd) this.#root.prepend(this.#cancellation(roleEnd, oldTree));
+    this.#count.textContent = `${1 + countBelow(peer)} tasks`;
+  }
+
+  /** The peer's task, with the election and the role first. A standalone server has neither. */
+  #peer(task) {
+    const children = task.nurseries.flat();
+    const main = [...children.filter(({ name }) => name === "election"), ...children.filter(isRoleTask)];
+    if (!main.length) return this.#task(task, "", true);
+    const content = main.map((child) => el("ul", { class: "nursery main" }, this.#task(child, "/peer", true)));
+    content.push(el("ul", {}, this.#group("other tasks", without(task, main))));
+    return this.#branch(task, "/peer", this.#label(task.name, "/peer"), content, true);
+  }
+
+  /** A note on the role that ended last. It lists the role's tasks only if the page saw them while they ran. */
+  #cancellation({ wall_ms, role, reason }, oldTree) {
+    const name = `role: ${role.toUpperCase()}`;
+    const roles = oldTree ? findTasks(oldTree, (task) => task.name === name) : [];
+    return el("div", { class: "cancelled" },
+      el("p", {}, el("b", {}, "Cancelled"), " the subtree of ", el("code", {}, name), ` at ${timeText(wall_ms)}. Reason: ${reason}.`),
+      roles.length === 1 ? el("ul", {}, this.#group("its tasks, as last seen", roles[0])) : null);
+  }
+
+  /** A collapsed branch with the children of `task`, under a title instead of the task's name. */
+  #group(title, task) {
+    return this.#branch(task, title, el("span", { class: "dim" }, title), this.#nurseries(task, title), false);
+  }
+
+  #task(task, above, opensByDefault = false) {
+    const path = unique(`${above}/${task.name}`, this.#paths);
+    const label = this.#label(task.name, path);
+    if (!countBelow(task)) return el("li", { class: "leaf" }, label);
+    return this.#branch(task, path, label, this.#nurseries(task, path), opensByDefault);
+  }
+
+  #nurseries({ nurseries, left_out }, path) {
+    const list = (children) => el("ul", { class: "nursery" }, children.map((child) => this.#task(child, path)));
+    const more = left_out ? el("p", { class: "dim" }, `and ${left_out} more`) : null;
+    return [...nurseries.filter((children) => children.length).map(list), more];
+  }
+
+  #branch(task, path, label, content, opensByDefault) {
+    const holdsMatch = findTasks(task, (each) => each !== task && this.#matches(each.name)).length > 0;
+    const open = this.#toggled.get(path) ?? (opensByDefault || holdsMatch);
+    const size = el("span", { class: "size dim num", title: "Tasks in this branch" }, countBelow(task));
+    return el("li", {}, el("details", { open, "data-path": path }, el("summary", {}, label, " ", size), content));
+  }
+
+  #label(name, path) {
+    this.#paths.add(path);
+    const label = el("code", { title: name }, short(name));
+    label.classList.toggle("fresh", this.#previousPaths !== null && !this.#previousPaths.has(path));
+    label.classList.toggle("found", this.#matches(name));
+    return label;
+  }
+
+  #matches(name) {
+    return this.#query !== "" && name.toLowerCase().includes(this.#query);
   }
 }
 
-/** Add a path to `paths` and return it, with a numeric suffix if it is a duplicate. */
+/** Return `path`, with a numeric suffix if `paths` already contains it. */
 function unique(path, paths) {
   let found = path;
   for (let at = 2; paths.has(found); at++) found = `${path} ${at}`;
-  paths.add(found);
   return found;
-}
-
-function count({ nurseries, left_out }) {
-  return nurseries.flat().reduce((sum, child) => sum + count(child), 1 + (left_out ?? 0));
 }
 
 /** The end of a dotted name, which says what runs: a function, or a class and its method. */

@@ -1,8 +1,10 @@
 // The tree browser: a real client session, so ACLs count and watches fire.
 import { Logins } from "../net/login.js";
 import { Session } from "../net/session.js";
+import { encoded } from "../model/bytes.js";
 import { asAddress, ofAddress, parentOf } from "../model/paths.js";
 import { addressOf } from "../model/quorum.js";
+import { OPEN_ACL } from "./acl.js";
 import { BranchList } from "./branches.js";
 import { el } from "./dom.js";
 import { Follower } from "./follow.js";
@@ -12,6 +14,9 @@ import { pathField, searchField } from "./search.js";
 import { styled } from "./event_text.js";
 
 const CHILDREN_CHANGED = 4; // the type of an event
+const EPHEMERAL_SEQUENTIAL = 3; // the flags of a create request
+const TRACED_PREFIX = "/traced-";
+const CONNECT_POLL_MS = 200;
 const NOT_PRIVATE = "The password was not sent: a SASL login needs HTTPS or loopback. Give the admin port an https:// address, or use an SSH tunnel.";
 
 export function mount(root, context) {
@@ -72,13 +77,30 @@ export function mount(root, context) {
     });
     node.session = session;
   };
-  /** For callers that want to show a write: once the session is connected. */
-  context.write = (path, text) => {
-    if (session?.state === "connected") node.put(path, text).then(() => list.reveal(path));
-    else setTimeout(() => context.write(path, text), 200);
+  const trace = new Follower(model, feeds);
+  /**
+   * Write `text` to a new znode once the session is connected, and show the trace above the tree. The znode is
+   * sequential, so that it never replaces another, and ephemeral, so that it is deleted with the page's session.
+   */
+  context.traceWrite = async (text) => {
+    if (session?.state !== "connected") {
+      setTimeout(() => context.traceWrite(text), CONNECT_POLL_MS);
+      return;
+    }
+    const sent_ms = Date.now();
+    try {
+      const { path, zxid } = await session.create(TRACED_PREFIX, encoded(text), EPHEMERAL_SEQUENTIAL, OPEN_ACL);
+      trace.root.open = true;
+      trace.follow(path, zxid, sent_ms, Date.now());
+      list.again("/");
+    } catch (error) {
+      if (!("code" in error)) throw error;
+      toast(`Cannot create a znode to follow: ${error.message}`);
+    }
   };
 
   root.append(
+    trace.root,
     el("div", { class: "row" }, field.root, search.root, login(() => session, logins, peersInfo.sasl, toast)),
     el("div", { class: "browser" }, el("div", { class: "left" }, list.root, search.results),
       el("div", { class: "right" }, detail, el("div", { class: "watches" }, el("h3", {}, "Watches that fired"), news))),
