@@ -50,7 +50,7 @@ class Firefox:
 
     def _read(self, entry: dict[str, Any]) -> None:
         # That a peer is down is an error to the browser, which the page shows.
-        if entry["type"] == "javascript" and "ws://" not in entry["text"]:
+        if entry["type"] == "javascript" and not re.search(r"ws://|/live\b.*did not succeed", entry["text"]):
             self.problems.append(entry["text"])
 
     async def open(self, url: str, width: int = 1280, height: int = 800) -> None:

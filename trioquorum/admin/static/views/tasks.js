@@ -7,7 +7,7 @@ import { timeText } from "../model/words.js";
 const ASK_MS = 2000;
 const LEAD =
   "Each peer is a tree of Trio tasks, and each dashed line is a nursery. When a role ends, its subtree is cancelled, " +
-  "while the election keeps running. This view always shows the present.";
+  "while the election keeps running. This view is always live.";
 
 /** The view. */
 export function mount(root, { model, feeds, book }) {
