@@ -26,6 +26,7 @@ from trioquorum.peer.sasl import PeerAuthenticator, read_exactly
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Address, ByteLink, Link
+from trioquorum.tree.acl import SUPER
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.election import (
     Hello,
@@ -322,11 +323,14 @@ async def wrap_master_link(link: Link, dialects: PeerDialects, sid: int, packet_
 
 
 async def from_learner(
-    link: Link, dialects: PeerDialects, service: Callable[[], Service], packet_bytes_max: int
+    link: Link, dialects: PeerDialects, service: Callable[[], Service], packet_bytes_max: int, *, skip_acl: bool
 ) -> Link:
     """Authenticate a learner's inbound link, and wrap it if its first bytes are in the Java dialect.
 
     Java's first packet starts with its type. A native frame starts with its length, which exceeds both types.
+
+    With ``skip_acl``, a Java learner's requests get the superuser identity, because ZooKeeper expects its leader to
+    skip the check. A trioquorum learner adds that identity itself, according to its own setting.
 
     Raises:
         LinkClosed, PeerProtocolError: the learner disconnected or failed to authenticate.
@@ -336,7 +340,9 @@ async def from_learner(
         return link
     await dialects.authenticator.check(link)
     if await link.peek(len(_LEARNER_INFO_PREFIXES[0])) in _LEARNER_INFO_PREFIXES:
-        return JavaLink(link, FromLearner(packet_bytes_max, _LocalSessionFilter(service).has))
+        return JavaLink(
+            link, FromLearner(packet_bytes_max, _LocalSessionFilter(service).has, [SUPER] if skip_acl else [])
+        )
     return link
 
 

@@ -6,7 +6,7 @@ learner and log are the same for both kinds of peers.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from librt.strings import read_i32_be
@@ -257,12 +257,16 @@ class FromMaster:
 class FromLearner:
     """Translates between a trioquorum learner master and a ZooKeeper follower or observer.
 
-    ``is_local`` returns whether a forwarded request may belong to a local session of the learner.
+    ``is_local`` returns whether a forwarded request may belong to a local session of the learner. ``identities`` are
+    added to those of each forwarded request.
     """
 
-    def __init__(self, packet_bytes_max: int, is_local: Callable[[bytes], bool]) -> None:
+    def __init__(
+        self, packet_bytes_max: int, is_local: Callable[[bytes], bool], identities: Sequence[tuple[str, str]] = ()
+    ) -> None:
         self._splitter = JuteSplitter(packet_bytes_max)
         self._is_local = is_local
+        self._identities = identities
         self.supports_containers = True
         """False for ZooKeeper 3.4, which cannot start with a container or TTL node in its log."""
         self._in_snapshot = False
@@ -329,6 +333,8 @@ class FromLearner:
     def _incoming(self, packet: QuorumPacket) -> QuorumPacket:
         if packet.type in (PacketType.FOLLOWERINFO, PacketType.OBSERVERINFO):
             self.supports_containers = len(packet.data or b"") >= LEARNER_INFO_BYTES
+        if packet.type == PacketType.REQUEST and self._identities:
+            packet.auth = [*(packet.auth or ()), *self._identities]
         if packet.type == PacketType.REQUEST and self._is_local(packet.data or b""):
             return QuorumPacket(packet.type, LOCAL_SESSION_ZXID, packet.data, packet.auth)
         return packet

@@ -6,7 +6,8 @@ from signal import SIGKILL
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError
+from kazoo.exceptions import ConnectionLoss, KazooException, NewConfigNoQuorumError, NoAuthError
+from kazoo.security import make_digest_acl
 
 from tests.compatibility.interop.kit import write_through
 from tests.kit.launcher import Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
@@ -33,6 +34,25 @@ def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:
         client = ensemble.client(3)
         for result in [client.sync_async("/") for _ in range(500)]:
             assert result.get(timeout=30) == "/"
+        client.stop()
+        client.close()
+
+
+@pytest.mark.parametrize(
+    ("follower", "skipping", "is_allowed"),
+    sample([("java", (1, 2), True), ("java", (), False), ("ours", (2,), False)], long=[("java", (1, 2), True)]),
+)
+def test_skip_acl_of_our_leader_applies_only_to_zookeeper_followers(tmp_path, follower, skipping, is_allowed):
+    own_lines = {sid: ["skipACL=yes"] for sid in skipping}
+    with MixedEnsemble(tmp_path, {1: follower, 2: "ours"}, own_lines=own_lines) as ensemble:
+        assert ensemble.start(2, 1).wait_serving()[2] == "leader"
+        client = ensemble.client(1)
+        client.create("/private", acl=[make_digest_acl("ann", "secret", all=True)])
+        if is_allowed:
+            assert client.set("/private", b"changed").version == 1
+        else:
+            with pytest.raises(NoAuthError):
+                client.set("/private", b"changed")
         client.stop()
         client.close()
 
