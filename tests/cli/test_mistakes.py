@@ -8,8 +8,11 @@ import trio
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from tests.kit.launcher import Server, ServerGroup, free_ports, serve_command, wait_until
 from trioquorum.cli import app, quorum_wait, usage_advice
+from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.config.server import quorum_config
+from trioquorum.errors import ConfigError
 from trioquorum.events import LinkDown, LinksSlow, LinkUp, StateChanged, VotersUnreached
 from trioquorum.portable import reserve_port
 from trioquorum.process.program_log import level_of
@@ -54,11 +57,28 @@ def test_usage_error_names_the_fix(run, line, advice):
 
 @pytest.mark.parametrize(("servers", "advice"), [("2181", "write 127.0.0.1:2181"), ("http://127.0.0.1:1", "--admin")])
 def test_connect_string_of_another_kind_is_refused(servers, advice):
-    from trioquorum.cli.connection import ConnectionOptions
-    from trioquorum.errors import ConfigError
-
     with pytest.raises(ConfigError, match=advice):
-        ConnectionOptions(ensemble=servers).names()
+        ConnectionOptions(ensemble=servers).client()
+
+
+@pytest.mark.realtime
+@pytest.mark.long
+def test_http_url_may_name_a_client_port_but_not_an_admin_port(run, tmp_path):
+    client, admin = free_ports(2)
+    with ServerGroup({1: Server(tmp_path / "log", client)}) as group:
+        addresses = "--client", f"127.0.0.1:{client}", "--admin", f"http://127.0.0.1:{admin}"
+        group.servers[1].launch(serve_command("--data-dir", tmp_path / "data", *addresses))
+        wait_until("the server is up", lambda: run(f"status --admin http://127.0.0.1:{admin}").exit_code == 0)
+        for command in ("status", "sessions", "explain", "history /"):
+            accepted = run(f"{command} --ensemble http://127.0.0.1:{client}")
+            assert accepted.exit_code == 0, accepted.output
+            mistaken = run(f"{command} --ensemble http://127.0.0.1:{admin}")
+            assert (mistaken.exit_code != 0, "--admin" in mistaken.output) == (True, True), mistaken.output
+
+
+def test_separator_may_precede_the_command(run):
+    result = run("-- ls --help")
+    assert (result.exit_code, result.output) == (0, run("ls --help").output)
 
 
 def test_every_example_parses():

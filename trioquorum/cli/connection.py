@@ -104,7 +104,7 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
 
         Raises:
             ConfigError: two options name the servers, other than ``--hosts`` for client ports and a file for the rest;
-                or the connect string is only a port, or an HTTP URL.
+                or the connect string is only a port.
         """
         self_or_environment = self if self.admin else self.with_environment()
         given = {"--ensemble": self_or_environment.ensemble, "--hosts": self.hosts}
@@ -112,8 +112,6 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         files = {option: Path(text) for option, text in given.items() if text and option not in strings}
         files |= {option: path for option, path in (("--peers", self.peers), ("--config", self.config)) if path}
         for text in strings.values():
-            if text.startswith(("http://", "https://")):
-                raise ConfigError(f"{text} is an admin port's URL; pass it with --admin, or name a client's HOST:PORT")
             refuse_bare_port(text)
         both = [*strings, *files]
         for found in (strings, files, both if "--ensemble" in both else ()):
@@ -145,8 +143,17 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
         return hosts or str(path or ",".join(self.admin or ()) or DEFAULT_HOSTS)
 
     @property
+    def url_advice(self) -> str:
+        """The next step after a failure if the connect string is an HTTP URL, or else an empty string."""
+        if (hosts := self.names()[0]) and hosts.startswith(("http://", "https://")):
+            return f"if {hosts} is an admin port, pass it with --admin; name a client port as HOST:PORT"
+        return ""
+
+    @property
     def no_server_advice(self) -> str:
         """The next step for a user whose servers do not answer at all."""
+        if self.url_advice:
+            return self.url_advice
         if self.names() == (None, None) and not self.admin:
             return "start a server with `trioquorum serve`, or name running servers with --ensemble HOST:PORT"
         return "start the servers with `trioquorum serve`, or check that --ensemble names their client ports"
@@ -317,6 +324,8 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
                 f"paths are ambiguous: the environment names the chroot {named.chroot}, but --admin names a server "
                 "without one; omit --admin, or specify the servers and any chroot with --ensemble"
             )
+        if self.url_advice:
+            raise ConfigError(f"a connect string cannot be a URL: {self.url_advice}")
         return connect_tcp(
             self.connect_string(),
             session_timeout_ms=session_timeout_ms,

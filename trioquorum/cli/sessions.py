@@ -36,6 +36,8 @@ def sessions(
     for problem in found.problems:
         typer.echo(f"trioquorum: {printable(problem)}", err=True)
     if not found.answered:
+        if options.url_advice:
+            typer.echo(f"trioquorum: {options.url_advice}", err=True)
         raise typer.Exit(ClientExit.NOT_ALLOWED if found.refused else ClientExit.NO_SERVER)
     if as_json:
         for each in found.sessions:

@@ -104,7 +104,7 @@ def explain_first_word(words: Sequence[str], commands: Container[str]) -> str:
     """Explain a command line whose first word is not a command. Return an empty string to leave it to the parser."""
     first = words[0]
     if first.startswith("-"):
-        if first in ("-h", "--help", "--version") or first.endswith("-completion"):
+        if first in ("--", "-h", "--help", "--version") or first.endswith("-completion"):
             return ""
         if first in ("-v", "-V"):
             return f"No such option: {first}; `trioquorum --version` prints the version."
