@@ -8,8 +8,27 @@ import pytest
 from tests.kit.certificates import Authority
 from tests.kit.command_line import run
 from tests.kit.launcher import Server, ServerGroup, free_ports, peer_table, port_tables, serve_command, wait_until
+from trioquorum.config import ServerConfig
+from trioquorum.config.server import MembershipSource
+from trioquorum.events import Events
+from trioquorum.peer.dynamic_file import ConfigFiles
+from trioquorum.tools.local.ensemble import assign_ports
+from trioquorum.transport import Address
 
 PAGE = Path(__file__).parents[2] / "ops/docs/resize.md"
+
+
+@pytest.mark.parametrize("schemes", [(), ("tcp",), ("tls",), ("tcp", "tls")], ids=str)
+def test_plain_port_is_reported_only_if_the_file_has_only_tls(tmp_path, schemes):
+    config = ServerConfig(
+        my_id=1,
+        data_dir=tmp_path,
+        peers=tuple(assign_ports(3, 2181)),
+        client_addresses=tuple(Address(scheme, "127.0.0.1", port) for port, scheme in enumerate(schemes, 2281)),
+        membership_source=MembershipSource(tmp_path / "peers.toml"),
+    )
+    warning = ConfigFiles(config, Events()).describe_plain_port((config.me.client,), config.quorum_config())
+    assert bool(warning) == (schemes == ("tls",))
 
 
 @pytest.mark.realtime

@@ -90,13 +90,11 @@ class ConfigFiles:
         self._events.emit(MembershipKept(version=committed.version, file=str(self._source.path), reason=reason))
 
     def describe_plain_port(self, clients: tuple[Address, ...], committed: QuorumConfig) -> str:
-        """Return a warning if ``clients`` has a plain address although the files had none, or else an empty string."""
+        """Return a warning if ``clients`` has a plain address although the files have only TLS, or else ``""``."""
         plain = [each for each in clients if each.scheme in _PLAIN_SCHEMES]
-        if (
-            self._source is None
-            or not plain
-            or any(it.scheme in _PLAIN_SCHEMES for it in self._config.client_addresses)
-        ):
+        configured = {each.scheme for each in self._config.client_addresses}
+        is_tls_only = bool(configured) and configured.isdisjoint(_PLAIN_SCHEMES)
+        if self._source is None or not plain or not is_tls_only:
             return ""
         member = self._with_host_names(committed).members.get(self._config.my_id) or self._config.member()
         secure = next((str(each) for each in clients if each.scheme == "tls"), "tls://HOST:PORT")
