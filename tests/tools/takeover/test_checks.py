@@ -277,6 +277,7 @@ async def test_return_names_the_options_that_zookeeper_may_not_read(tmp_path, sc
     note, _ = Survey(files, "ZooKeeper").remarks()
     assert "gets them: zookeeper.audit.enable, zookeeper.superUser; " in note
     assert "boss" not in note
+    assert "its service reads JAVA_OPTS" in note
     assert Survey(files, "trioquorum").remarks() == [admission.UNCHECKED]
 
 
