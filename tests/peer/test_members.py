@@ -35,7 +35,7 @@ class Audience:
         self.former: object = None
         self.mesh = self
 
-    def set_configs(self, committed: QuorumConfig, last_seen: QuorumConfig, former: object) -> None:
+    def set_configs(self, committed: QuorumConfig, last_seen: QuorumConfig, former: object, *, restored: bool) -> None:
         self.votes_by = [committed.version, last_seen.version]
         self.former = former
 

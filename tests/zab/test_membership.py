@@ -6,14 +6,14 @@ import pytest
 
 from tests.zab.kit import config
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.election import Notification, PeerState
+from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.election import Election
 from trioquorum.zab.learner_handshake import LearnerHandshake, check_learner_config, choose_initial_version
 from trioquorum.zab.membership import MembershipState, is_given_up, is_initial_version, outranks
 from trioquorum.zab.reconfig import next_config, parse_config
-from trioquorum.zab.votes import NewerConfigSeen
+from trioquorum.zab.votes import NewerConfigSeen, Vote
 
 RANKS = {0: 0, 0x100000000: 0, 0x900000000: 0, 0x100000005: 1, 0x200000001: 2}
 HELD = (0, 0x100000005, 0x200000001)
@@ -45,6 +45,34 @@ def test_proposals_votes_and_learners_are_ranked_alike(held, seen):
             check_learner_config(state, 2, seen)
     else:
         check_learner_config(state, 2, seen)
+
+
+@pytest.mark.parametrize(
+    ("state", "own", "evidence"),
+    [
+        (PeerState.LEADING, None, {"led_epoch": 7}),
+        (PeerState.FOLLOWING, None, {}),
+        (PeerState.LEADING, Connectivity((), 1, 0, False, False), {"led_epoch": 7}),
+        (PeerState.LOOKING, Connectivity((), 1, 0, False, False), {"is_incomplete": True}),
+        (PeerState.LOOKING, Connectivity((), 0, 0, False, False), {}),
+        (PeerState.LOOKING, Connectivity((), 1, 1, False, False, restored=True), {"restored": True}),
+    ],
+)
+def test_newer_configuration_is_reported_with_the_state_of_its_sender(state, own, evidence):
+    text = listed(HELD[1]).text()
+    vote = Notification(state, 2, 0, round=1, peer_epoch=7, config=text, connectivity=own)
+    assert Election(1, listed(0)).on_notification(2, vote)[0] == NewerConfigSeen(2, HELD[1], text, **evidence)
+
+
+def test_joiner_answers_as_a_follower_once_it_is_a_voter():
+    own = config(1, 2, observers=[3])
+    election = Election(3, own)
+    election.settled(PeerState.OBSERVING, Vote(1, 0, 1, 1))
+    election.set_configs(own, listed(HELD[1]))
+    assert election.current_notification().state is PeerState.OBSERVING
+    election.set_configs(listed(HELD[1]))
+    assert election.current_notification().state is PeerState.FOLLOWING
+    assert not election.current_notification().connectivity.restored
 
 
 @pytest.mark.parametrize("shown", [0, 0x100000000, 0x900000000])

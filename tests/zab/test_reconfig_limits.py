@@ -130,6 +130,13 @@ def test_configuration_that_changes_nothing_ends_no_role(new):
     assert outcome(3, 1, config(1, 2, 3, version=5), new, designated=2) == Outcome(ends_role=False)
 
 
+@pytest.mark.parametrize("designated", [None, 1])
+def test_joiner_that_follows_ends_its_role_only_to_become_an_observer(designated):
+    own = config(1, 2, observers=[3])
+    for new, ends in ((own, True), (config(1, 2, 3), False), (config(1, 2), False)):
+        assert outcome(3, 1, own, new.with_version(1), designated, follows_unlisted=True).ends_role is ends
+
+
 def test_role_that_changes_during_synchronization_ends_in_an_election():
     demoted = config(1, 2, observers=[3], version=1)
     assert outcome(3, 1, config(1, 2, 3), demoted, designated=None) == Outcome(ends_role=True)

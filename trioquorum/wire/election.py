@@ -32,6 +32,7 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     that name each other as ``partner`` are about to transfer history to the one that is quorum-connected but has the
     older history. To measure the round-trip time, a voter sends a number in ``asks``, which is echoed in ``answers``.
     A voter that has left a silent leader reports in ``grace_ms`` how long that leader may still answer its clients.
+    ``restored`` means that the sender uses a reconfiguration from before its own restore or recovery (§19).
     """
 
     receives: tuple[_Long, ...]
@@ -44,6 +45,7 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     asks: _Long = 0
     answers: _Long = 0
     grace_ms: _Long = 0
+    restored: bool = False
 
 
 class Notification(msgspec.Struct, array_like=True, frozen=True, gc=False):

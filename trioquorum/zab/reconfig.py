@@ -300,15 +300,25 @@ class Outcome(msgspec.Struct, frozen=True):
     next_leader: int | None = None
 
 
-def outcome(my_id: int, leader: int, old: QuorumConfig, new: QuorumConfig, designated: int | None) -> Outcome:
+def outcome(
+    my_id: int,
+    leader: int,
+    old: QuorumConfig,
+    new: QuorumConfig,
+    designated: int | None,
+    *,
+    follows_unlisted: bool = False,
+) -> Outcome:
     """Decide how replacing ``old`` with ``new`` affects peer ``my_id``, which follows ``leader`` (§19.6).
 
     A removed peer keeps its role unless it was an observer, which becomes a non-voting follower. Without a
-    ``designated`` leader (an activation at the end of a synchronization) an election decides.
+    ``designated`` leader (an activation at the end of a synchronization) an election decides. ``follows_unlisted``
+    means that the peer is a follower even if ``old`` lists it as an observer (§19.10).
     """
-    if new.version <= old.version or old == new:
+    is_observing = my_id in old.observers and not follows_unlisted
+    role_changes = is_observing != (my_id in new.observers)
+    if new.version <= old.version or (old == new and not role_changes):
         return Outcome(ends_role=False)
-    role_changes = (my_id in old.observers) != (my_id in new.observers)
     if designated is None:
         return Outcome(role_changes or not keeps_address(leader, old, new))
     if role_changes or designated != leader:

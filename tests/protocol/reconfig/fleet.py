@@ -80,13 +80,17 @@ class Fleet:
     def listed(self):
         return quorum_config(self.members.values())
 
-    def distribute(self, *ids, listed=None):
-        """Put a file with the entries ``listed`` on the machines of ``ids``. Both default to all members."""
+    def distribute(self, *ids, listed=None, version=0):
+        """Put a file with the entries ``listed`` on the machines of ``ids``. Both default to all members.
+
+        A ``version`` makes it a dynamic file, as a reconfiguration leaves beside a ``zoo.cfg``.
+        """
         for sid in ids or self.members:
             self.machine(sid).config = structs.replace(
                 self._template,
                 my_id=sid,
                 peers=tuple(listed or self.members.values()),
+                config_version=version,
                 client_addresses=(self.members[sid].client,),
                 reconfig_enabled=self.reconfig_enabled,
                 membership_source=MembershipSource(Path("memory/peers.toml")),

@@ -13,6 +13,7 @@ from msgspec import structs
 
 from tests.protocol.reconfig.fleet import WALL_OFFSET_MS, open_fleet
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
+from trioquorum.config import quorum_config
 from trioquorum.errors import Code, RequestFailed, first_cause
 from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -34,6 +35,7 @@ class RandomOperator:
         self.fleet = fleet
         self.rng = rng
         self.steps = steps
+        self._earlier_files = []  # the entries and the version of the membership before each procedure
 
     async def run(self):
         fleet, rng = self.fleet, self.rng
@@ -43,6 +45,7 @@ class RandomOperator:
         await fleet.start()
         await fleet.check()
         for _ in range(rng.randint(3, 6)):
+            self._earlier_files.append((list(fleet.members.values()), fleet.reconfigured_at))
             await self._carry_out_one()
             await fleet.check()
             for event in rng.sample(EVENTS, rng.randint(1, 2)):
@@ -229,14 +232,18 @@ class RandomOperator:
 
     # backup.md and the runbook
 
-    async def _restore_on_members(self, files):
+    async def _fill_disks(self, files):
+        """Restore a backup of ``files`` on all members, and give them identical configuration files."""
         fleet = self.fleet
-        fleet.give_up_reconfigurations()
         await trio.sleep(RESTORE_S)
         files = await restored(files)
         for sid in fleet.members:
             fleet.machine(sid).disk = MemoryDisk(files)
         fleet.distribute()
+
+    async def _restore_on_members(self, files):
+        self.fleet.give_up_reconfigurations()
+        await self._fill_disks(files)
         if self.rng.random() < 0.5:
             self._note("a former server is up first")
             await self._switch_on_former_server()
@@ -255,6 +262,67 @@ class RandomOperator:
             fleet.members |= self._add_servers(max(min(3 - len(fleet.voters), MEMBERS_MAX - len(fleet.members)), 0))
             fleet.members |= {} if fleet.voters else self._add_servers(1)
         await self._restore_on_members(files)
+
+    def _respell_file(self, sid):
+        """Give ``sid`` a file with the members, in which one client address lacks its host, like ``;2181``."""
+        entries = dict(self.fleet.members)
+        other = entries[self.rng.choice(sorted(entries.keys() - {sid}))]
+        entries[other.id] = structs.replace(other, client=structs.replace(other.client, host="0.0.0.0"))
+        self._note(f"{sid} has another spelling")
+        self.fleet.distribute(sid, listed=entries.values())
+
+    def _find_outdated_files(self):
+        """Return the entries and the version of each earlier membership that differs from the current one."""
+        members = set(self.fleet.members.values())
+        return [(entries, version) for entries, version in self._earlier_files if set(entries) != members]
+
+    def _outdate_files(self):
+        """Give an earlier file to some of its servers, but at most to a minority of the voters. Return their ids."""
+        fleet, rng = self.fleet, self.rng
+        if not (files := self._find_outdated_files()):
+            return []
+        entries, version = rng.choice(files)
+        version = rng.choice((0, version))
+        remaining = [spec.id for spec in entries if spec in fleet.members.values()]
+        ids = rng.sample(remaining, min(len(remaining), (len(fleet.voters) - 1) // 2))
+        # A quorum of the outdated list serves until it sees the current one. Only a voter of both shows it in time.
+        listed = quorum_config(entries)
+        is_shown_in_time = len(remaining) == len(entries) and listed.voters - set(ids)
+        while listed.contains_quorum(set(ids)) and not is_shown_in_time:
+            ids.pop()
+        for sid in ids:
+            self._note(f"{sid} lists {[spec.id for spec in entries]} with version {version:#x}")
+            fleet.distribute(sid, listed=entries, version=version)
+        return ids
+
+    async def restore_with_differing_files(self):
+        """Restore a backup on the same machines. Some keep their dynamic file, so the reconfiguration stays in force.
+
+        Servers with an outdated file start last, because they could otherwise serve before they see another list.
+        """
+        fleet, rng = self.fleet, self.rng
+        if not fleet.reconfigured_at or len(fleet.voters) < 2:
+            return False
+        await fleet.stop()
+        await self._fill_disks(files_of(fleet.machine(fleet.voters[0])))
+        outdated = self._outdate_files()
+        current = [sid for sid in fleet.members if sid not in outdated]
+        voters = [sid for sid in fleet.voters if sid in current]
+        dynamic = rng.sample(voters, rng.randint(1, len(voters)))
+        self._note(f"{dynamic} of {list(fleet.members)} have a dynamic file")
+        fleet.distribute(*dynamic, version=fleet.reconfigured_at)
+        for sid in current:
+            if sid not in dynamic and rng.random() < 0.3:
+                self._respell_file(sid)
+        await self._start_in_any_order(*current)
+        await fleet.wait_serving()
+        if outdated:
+            await self._start_in_any_order(*outdated)
+        await trio.sleep(VISIT_S)
+        await fleet.check()
+        for sid in fleet.members.keys() - dynamic:
+            fleet.distribute(sid)
+        return None
 
     async def recover_lost_majority(self):
         fleet, survivor = self.fleet, self.rng.choice(self.fleet.voters)
@@ -276,6 +344,8 @@ class RandomOperator:
         for sid in fleet.members:
             machine = fleet.machine(sid)
             machine.disk = MemoryDisk(await (recovered if sid == chosen else resynced)(files_of(machine)))
+        if fleet.reconfigured_at and self.rng.random() < 0.5:
+            self._respell_file(chosen)
         await fleet.start(chosen)
         return await self._start_in_any_order(*(fleet.members.keys() - {chosen}))
 
@@ -327,6 +397,7 @@ PROCEDURES = {
     RandomOperator.replace_dead_servers: 1,
     RandomOperator.change_address: 1,
     RandomOperator.restore: 1,
+    RandomOperator.restore_with_differing_files: 4,
     RandomOperator.recover_lost_majority: 2,
     RandomOperator.recover_one_and_resync: 1,
 }

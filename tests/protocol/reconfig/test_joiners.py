@@ -5,6 +5,7 @@ import trio
 
 from tests.protocol.reconfig.fleet import open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
+from trioquorum.events import StateChanged
 from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 
 
@@ -32,6 +33,39 @@ async def test_joiner_that_is_listed_as_an_observer_gets_the_role_that_it_is_add
         await fleet.reconfigure(server_lines([fleet.members[9]]))
         await fleet.check()
         await fleet.check_minorities()
+
+
+@pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=str)
+async def test_no_role_ends_when_a_joiner_becomes_a_voter(voters, autojump_clock):
+    async with open_fleet() as fleet:
+        await start_with_joiner(fleet, voters)
+        fleet.members[9] = fleet.with_role(9, "participant")
+        fleet.ensemble.trace.clear()
+        await fleet.reconfigure(server_lines([fleet.members[9]]))
+        await fleet.check()
+        assert not [it for it in fleet.ensemble.trace if isinstance(it.event, StateChanged)]
+
+
+async def test_joiner_that_became_a_voter_confirms_its_leader_to_a_restarted_voter(autojump_clock):
+    async with open_fleet() as fleet:
+        await start_with_joiner(fleet, (1, 2))
+        fleet.members[9] = fleet.with_role(9, "participant")
+        await fleet.reconfigure(server_lines([fleet.members[9]]))
+        fleet.ensemble.trace.clear()
+        await fleet.restart(3 - fleet.find_leader())
+        assert not [it for it in fleet.ensemble.trace if "an observer's vote" in repr(it.event)]
+
+
+@pytest.mark.parametrize("voters", [(1, 2), (1, 2, 3)], ids=str)
+async def test_observer_that_is_added_by_the_file_observes_after_a_handover(voters, autojump_clock):
+    async with open_fleet() as fleet:
+        joiner, leader = await start_with_joiner(fleet, voters), fleet.find_leader()
+        fleet.distribute()
+        await fleet.restart(*(sid for sid in voters if sid != leader))
+        await fleet.machine(fleet.find_leader()).leadership.hand_over()
+        await fleet.restart(leader)
+        assert joiner.state == "observing"
+        await fleet.check()
 
 
 async def test_joiner_still_follows_after_a_handover(autojump_clock):

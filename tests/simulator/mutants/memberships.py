@@ -56,8 +56,10 @@ def proposed_membership_in_force_at_learners(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("quorum-protocol §19.4", NO_VOTE, **STORM)
 def leader_goes_on_without_a_vote(patch: pytest.MonkeyPatch) -> None:
-    def stays(my_id: int, of: int, old: QuorumConfig, new: QuorumConfig, designated: int | None) -> Outcome:
-        return outcome(my_id, of, old, new, designated) if designated is None else Outcome(ends_role=False)
+    def stays(
+        my_id: int, of: int, old: QuorumConfig, new: QuorumConfig, designated: int | None, **role: bool
+    ) -> Outcome:
+        return outcome(my_id, of, old, new, designated, **role) if designated is None else Outcome(ends_role=False)
 
     patch.setattr(leader, "designated_leader", lambda my_id, *_: my_id)
     patch.setattr(members, "outcome", stays)

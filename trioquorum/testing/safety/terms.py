@@ -575,7 +575,7 @@ class Memberships:
             return
         stays = old.members[leader].quorum == new.members[leader].quorum
         # A joiner follows without a vote, even if its own file makes it an observer (§19.10).
-        same_role = was_observing == (peer in old.observers) == (peer in new.observers)
+        same_role = was_observing == (peer in new.observers)
         invariant(
             not (stays and same_role),
             "a change of members ends only the roles that it changes",

@@ -1,0 +1,99 @@
+"""A given-up list is adopted if the restored ensemble uses it, but not if only former servers do (§19)."""
+
+import pytest
+import trio
+from msgspec import structs
+
+from tests.protocol.reconfig.fleet import open_fleet
+from tests.protocol.reconfig.random_operator import server_lines
+from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
+from trioquorum.storage.memory_disk import MemoryDisk
+
+pytestmark = pytest.mark.slow
+
+
+async def grow_to_five(fleet):
+    """Run the servers 1 to 3, and add 4 and 5 by a reconfiguration. Return the entries of all five."""
+    fleet.members = {sid: fleet.add_machine(sid) for sid in (1, 2, 3)}
+    fleet.distribute()
+    await fleet.start()
+    await fleet.write()
+    fleet.members |= {sid: fleet.add_machine(sid) for sid in (4, 5)}
+    fleet.distribute()
+    await fleet.start(4, 5)
+    await fleet.reconfigure(server_lines([fleet.members[4], fleet.members[5]]))
+    return list(fleet.members.values())
+
+
+async def restore_on(fleet, *ids):
+    await fleet.stop()
+    files = await restored(files_of(fleet.machine(1)))
+    for sid in ids:
+        fleet.machine(sid).disk = MemoryDisk(files)
+    fleet.distribute()
+
+
+async def start_in_turn(fleet, *groups):
+    for group in groups:
+        await fleet.start(*group)
+        await trio.sleep(10)
+
+
+@pytest.mark.parametrize("order", [[(3, 4, 5), (1, 2)], [(1, 2), (3,), (4, 5)], [(1, 2, 3, 4, 5)]], ids=str)
+async def test_restored_servers_with_the_original_file_join_the_grown_ensemble(order, autojump_clock):
+    async with open_fleet() as fleet:
+        entries = await grow_to_five(fleet)
+        await restore_on(fleet, *fleet.members)
+        fleet.distribute(1, 2, listed=entries[:3])
+        fleet.distribute(3, 4, 5, version=fleet.reconfigured_at)
+        await start_in_turn(fleet, *order)
+        await fleet.check()
+
+
+@pytest.mark.parametrize(
+    ("is_dynamic", "order"), [(False, [(1, 2), (3,)]), (True, [(1, 2), (3,)]), (True, [(1, 3), (2,)])], ids=str
+)
+async def test_restored_server_whose_file_has_removed_members_joins(is_dynamic, order, autojump_clock):
+    async with open_fleet() as fleet:
+        entries, version = await grow_to_five(fleet), fleet.reconfigured_at
+        await fleet.reconfigure(leaving=[4, 5])
+        await fleet.switch_off(fleet.retire(4, 5))
+        await restore_on(fleet, 1, 2, 3)
+        fleet.distribute(2, version=fleet.reconfigured_at)
+        fleet.distribute(3, listed=entries, version=version if is_dynamic else 0)
+        await start_in_turn(fleet, *order)
+        await fleet.check()
+
+
+@pytest.mark.parametrize("difference", ["client address", "fewer servers"])
+async def test_recovered_server_adopts_the_list_of_the_resynced_ones(difference, autojump_clock):
+    async with open_fleet() as fleet:
+        *others, last = await grow_to_five(fleet)
+        await fleet.stop()
+        for sid in fleet.members:
+            machine = fleet.machine(sid)
+            machine.disk = MemoryDisk(await (recovered if sid == 1 else resynced)(files_of(machine)))
+        respelled = structs.replace(last, client=structs.replace(last.client, host="0.0.0.0"))
+        fleet.distribute(1, listed=[*others, respelled] if difference == "client address" else others[:3])
+        await fleet.start()
+        await fleet.check()
+
+
+@pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
+@pytest.mark.parametrize("disk", ["old", "empty"])
+async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, has_served, autojump_clock):
+    async with open_fleet() as fleet:
+        await grow_to_five(fleet)
+        await fleet.stop()
+        former = fleet.retire(4, 5)
+        await restore_on(fleet, 1, 2)
+        if has_served:
+            await start_in_turn(fleet, (1, 2))
+            await fleet.stop()
+        if disk == "empty":
+            fleet.machine(3).disk = MemoryDisk()
+        await fleet.ensemble.start(former[0].id)
+        await start_in_turn(fleet, (3,), (1, 2))
+        assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
+        await fleet.stop(3)
+        await fleet.write()
