@@ -16,11 +16,13 @@ import pytest
 import trio
 from typer.testing import CliRunner, Result
 
+from tests.storage.kit import directory, tree_of
 from trioquorum import cli
 from trioquorum.cli import serve
 from trioquorum.errors import ConfigError
 from trioquorum.process import lifecycle
 from trioquorum.process.build import BUILD
+from trioquorum.storage.completeness import encode_complete
 from trioquorum.tools.local.ensemble import free_ports
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -529,3 +531,13 @@ def test_wrong_id_is_suggested_if_the_address_is_not_local(tmp_path: Path) -> No
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert "is --id 1 correct?" in done.stderr
     assert "203.0.113.1 is not an address of this machine" in done.stderr
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_standalone_server_with_a_short_log_exits_with_10(started: list[Process], tmp_path: Path) -> None:
+    (folder := tmp_path / "version-2").mkdir()
+    for name, data in (directory({0: tree_of()}, [1, 2]) | {"complete": encode_complete(3)}).items():
+        (folder / name).write_bytes(data)
+    code, last = ending(start_server(started, "--client", "tcp://127.0.0.1:0", "--data-dir", str(tmp_path)))
+    assert (code, "this server had logged 0x3" in last) == (10, True)

@@ -108,9 +108,16 @@ async def test_hole_before_a_recorded_transaction_is_damage(setting, witness, tm
     assert "log.1 is damaged" in await start(torn(200, [False]) | setting | witness, tmp_path)
 
 
-async def test_hole_in_untracked_data_is_not_cut(tmp_path):
+async def test_hole_in_a_log_that_zookeeper_has_added_is_not_cut(tmp_path):
+    first = len(encode_records([create(2, "/n2", b"v" * 150)]))
+    files = before_flush(0) | {"log.2": tear(HEADER + FLUSH[:first], FLUSH[first:], [False])}
+    assert "log truncate" in await start(files, tmp_path)
+
+
+@pytest.mark.parametrize("missing", ["complete", "origin"])
+async def test_hole_in_untracked_data_is_not_cut(missing, tmp_path):
     files = torn(200, [False])
-    del files["complete"]
+    del files[missing]
     assert "log truncate" in await start(files, tmp_path)
 
 
@@ -210,6 +217,7 @@ async def test_setting_is_recorded_before_the_first_append(tmp_path):
                 await write(db, zxid)
                 assert (await Completeness.load(disk)).force_sync == force_sync
                 nursery.cancel_scope.cancel()
+            assert (await Completeness.load(disk)).force_sync
 
 
 @pytest.mark.realtime

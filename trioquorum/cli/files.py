@@ -178,7 +178,7 @@ def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"
     elif (last := trio.run(find_last_good_zxid, layout, reports)) is not None:
         command = f"trioquorum log truncate {layout.as_arguments()} --to {last:#x}"
         if TORN_FLUSH_TEXT in problem.reason and last >= max(report.last_zxid for report in reports):
-            step = "Run" if is_alone else "Start all servers. If this one logs repair_blocked, stop it and run"
+            step = "Run" if is_alone else "Start all servers. If they elect no leader, stop this one and run"
             return (
                 f"{step} `{command}`. If the power or the disk failed during a write, this loses no acknowledged "
                 "write; otherwise it loses the writes after that transaction"

@@ -34,7 +34,7 @@ class Completeness:
     ``truncated_to`` is the last transaction that ``log truncate`` kept; only the loss of later ones is accepted.
     ``cluster_id`` ties the file to ``origin``, and is 0 if unknown. ``announced`` is the zxid up to which
     this server may have written a snapshot, even if its data need not reach it (``storage/snapshot_source.py``).
-    ``force_sync`` is the setting under which the end of the log was written (``storage/torn_flush.py``).
+    ``force_sync`` is false while the log may end in appends that were not flushed (``storage/torn_flush.py``).
     """
 
     def __init__(self, disk: Disk, stored: "_File | None") -> None:

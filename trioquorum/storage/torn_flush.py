@@ -25,8 +25,8 @@ from trioquorum.storage.log_format import (
     claimed_record_bytes,
     has_empty_sector,
 )
-from trioquorum.storage.provenance import Origin
-from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.provenance import ORIGIN_FILE, Origin
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 
 
 class Cause(Enum):
@@ -52,14 +52,22 @@ async def find_cause(
     if not has_empty_sector(await log_disk.read_at(name, at, size), at):
         return Cause.DAMAGE
     snapshots = [zxid for zxid, _ in sorted_by_zxid(await data_disk.list(), SNAPSHOT)]
-    committed = (await Origin.load(data_disk, 0, 0)).committed
-    if last_zxid < max([committed, *snapshots]) or (len(tail) > flush_bytes_max and marker.force_sync):
+    origin = await Origin.load(data_disk, 0, 0)
+    # A member that has started with this log has raised the marker beyond the hole, so its marker proves no damage.
+    flushed = max(origin.committed, marker.zxid if origin.is_sole_copy else 0, *snapshots)
+    if last_zxid < flushed or (len(tail) > flush_bytes_max and marker.force_sync):
         return Cause.DAMAGE
-    # A member that has started with this log has raised the marker, so a higher marker does not prove damage.
-    if not (snapshots and marker.exists) or last_zxid < marker.zxid:
+    if last_zxid < marker.zxid or not (snapshots and await _is_tracked(data_disk, log_disk, marker, name)):
         return Cause.UNKNOWN
     # A record begins with zeros, so a few of them at the end of a sector are no evidence. The file's header is
     # written together with the first record, so no earlier content of a sector ends there.
     rest_of_sector = start[: -at % SECTOR_BYTES]
     is_stale_sector = at > len(HEADER) and len(rest_of_sector) >= RECORD_HEADER_BYTES and not any(rest_of_sector)
     return Cause.UNFINISHED_FLUSH if is_stale_sector or not marker.force_sync else Cause.UNKNOWN
+
+
+async def _is_tracked(data_disk: Disk, log_disk: Disk, marker: Completeness, name: str) -> bool:
+    """Return True if the side files describe the log ``name``. They do not if ZooKeeper has written it since."""
+    is_unrecorded = marker.zxid < (parse_file_zxid(name, LOG) or 0)
+    is_from_zookeeper = is_unrecorded and await log_disk.read_at(name, 0, len(HEADER)) == HEADER
+    return marker.exists and ORIGIN_FILE in await data_disk.list() and not is_from_zookeeper

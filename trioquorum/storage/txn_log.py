@@ -24,12 +24,13 @@ between therefore leaves no gap.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import Final, Self
 
 import trio
 
-from trioquorum.errors import CorruptLog, PeerProtocolError
+from trioquorum.errors import CorruptLog, DiskFull, PeerProtocolError
 from trioquorum.events import Events, LogTruncated, TornTailCut
 from trioquorum.storage.advice import TORN_FLUSH_TEXT, Diagnosis, Remedy, diagnose
 from trioquorum.storage.async_log_file import NowaitFile
@@ -380,7 +381,7 @@ class TxnLog:
         last = max(self.last_zxid, reader.before)
         tail = range(reader.at, await end_of_data(self.disk, name, reader.at, size))
         cause = await find_cause(self.data_disk, self.disk, self.completeness, name, tail, last, self._append_bytes_max)
-        if cause is Cause.DAMAGE:
+        if cause is Cause.DAMAGE or (cause is Cause.UNKNOWN and not last):  # A truncation must keep something.
             raise error
         if cause is Cause.UNKNOWN:
             problem = f"{diagnosis.problem} ({TORN_FLUSH_TEXT})"
@@ -569,5 +570,10 @@ class TxnLog:
         return end
 
     async def aclose(self) -> None:
-        """Close the open file."""
+        """Close the open file, which also flushes it."""
+        was_open = self._file is not None
         await self._forget_file()
+        if was_open:
+            # An earlier version may append next, and would leave the recorded setting in place.
+            with suppress(DiskFull):
+                await self.completeness.record_force_sync(force_sync=True)

@@ -7,7 +7,7 @@ from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.log_format import HEADER, RECORD_HEADER_BYTES, SECTOR_BYTES, last_record
 from trioquorum.storage.memory_disk import Files
 from trioquorum.storage.provenance import ORIGIN_FILE
-from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 
 
 def drop_sectors(data: bytes, at: int, rng: Random, *, drops_first: bool) -> bytes:
@@ -23,11 +23,13 @@ def drop_sectors(data: bytes, at: int, rng: Random, *, drops_first: bool) -> byt
 def can_prove_unfinished(files: Files, name: str, at: int) -> bool:
     """Return True if recovery must recognize a flush at offset ``at`` of a log by the lack of its first sector."""
     recorded = [zxid for zxid, _ in sorted_by_zxid(files, SNAPSHOT)]
-    if not recorded or COMPLETE_FILE not in files or -at % SECTOR_BYTES < RECORD_HEADER_BYTES:
+    if not recorded or not {COMPLETE_FILE, ORIGIN_FILE} <= files.keys() or -at % SECTOR_BYTES < RECORD_HEADER_BYTES:
         return False
-    for file, key in ((COMPLETE_FILE, "zxid"), (ORIGIN_FILE, "committed")):
-        recorded.append(int(json.loads(files.get(file, b"{}")).get(key, "0"), 16))
-    return last_record(files[name][:at])[0] >= max(recorded)
+    marked = int(json.loads(files[COMPLETE_FILE]).get("zxid", "0"), 16)
+    committed = int(json.loads(files[ORIGIN_FILE])["committed"], 16)
+    if files[name].startswith(HEADER) and marked < (parse_file_zxid(name, LOG) or 0):
+        return False  # ZooKeeper may have written this log.
+    return last_record(files[name][:at])[0] >= max(*recorded, marked, committed)
 
 
 def find_stale_sector(log: bytearray, before: int) -> int | None:

@@ -8,8 +8,9 @@ import trio
 from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_only
 from trioquorum.simulator.plan import Fault
 from trioquorum.simulator.workloads.base import CLIENTS
-from trioquorum.storage import snapshot_files
+from trioquorum.storage import snapshot_files, txn_log
 from trioquorum.storage.disk import AppendFile, Disk
+from trioquorum.storage.torn_flush import Cause
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing.sim_disk import SimDisk
 
@@ -63,6 +64,20 @@ def torn_tail_left_in_place(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(TxnLog, "recover", recover)
     patch.setattr(SimDisk, "open_append", behind_all)
+
+
+@mutant(
+    "disk-format §2",
+    "CorruptLog",
+    workloads=("register", "bank"),
+    **ROLLS | {"disk_rates": {"reorder_rate": 1.0}, "limits": {"snap_count": 1000}},
+)
+def reordered_flush_is_damage(patch: pytest.MonkeyPatch) -> None:
+    async def find_cause(*_: object) -> Cause:
+        await trio.lowlevel.checkpoint()
+        return Cause.DAMAGE
+
+    patch.setattr(txn_log, "find_cause", find_cause)
 
 
 @mutant("trap 33, ZOOKEEPER-2332", "CorruptLog", **ROLLS)
