@@ -25,7 +25,7 @@ from trioquorum.cli.signatures import INHERIT_OPTIONS
 from trioquorum.config import ServerConfig, load_peers_toml, read_peers
 from trioquorum.config.security import link_settings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
-from trioquorum.errors import ConfigError
+from trioquorum.errors import ConfigError, StorageError
 from trioquorum.process.file_ownership import preserve_ownership
 from trioquorum.process.lifecycle import Exit
 
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from trioquorum.tools.backup.archive import Manifest
 
 LEADER_TIMEOUT_S: Final = 30.0
-ABANDONED_MS: Final = 86_400_000
-"""The age at which an unfinished backup counts as abandoned, if no lock proves that."""
+ABANDONED_MS: Final = 600_000
+"""The time without a write after which an unfinished backup counts as abandoned, if the lock does not prove that."""
 
 Source = Annotated[
     str | None,
@@ -96,7 +96,12 @@ def backup(
             data_dir, log_dir = server.data_dir, server.data_log_dir
         peer_tls = None if server is None else server.peer_tls
         links = link_settings(peer_tls, read_token(link_token_file), link_certificate, link_key, link_authority)
-        with preserve_ownership(folder), _rotating(folder, keep) as target, byte_counter("copying") as received:
+        with (
+            _explaining_full_volume(folder, keep),
+            preserve_ownership(folder),
+            _rotating(folder, keep) as target,
+            byte_counter("copying") as received,
+        ):
             if data_dir is not None:
                 manifest = trio.run(back_up_directory, target, data_dir, log_dir)
             else:
@@ -107,6 +112,25 @@ def backup(
         print_json(manifest)
     else:
         _print_backup(target, manifest)
+
+
+@contextmanager
+def _explaining_full_volume(folder: Path, keep: int | None) -> Iterator[None]:
+    """Turn a lack of space in the block into a ``StorageError`` that names the remedy."""
+    from trioquorum.storage.async_log_file import NO_SPACE_ERRNOS
+
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE_ERRNOS:
+            raise
+        remedy = "free some space there, or enlarge the volume"
+        if keep is not None:
+            remedy = (
+                f"--keep {keep} needs space for {keep + 1} backups, because it removes old ones only after the new one "
+                "is verified; delete the oldest backups there, but not the newest one, or enlarge the volume"
+            )
+        raise StorageError(f"the volume of {folder} is full ({error.strerror}); {remedy}") from None
 
 
 @contextmanager
@@ -122,9 +146,9 @@ def _rotating(folder: Path, keep: int | None) -> Iterator[Path]:
     if keep is None:
         yield folder
         return
-    with locked_directory(folder, warn) as is_locked:
+    with locked_directory(folder, warn) as has_holder_died:
         # This comes first, because the new backup may need the space.
-        remove_unfinished(folder, None if is_locked else wall_clock_ms() - ABANDONED_MS, warn)
+        remove_unfinished(folder, None if has_holder_died else wall_clock_ms() - ABANDONED_MS, warn)
         yield (newest := folder / timestamped_name(wall_clock_ms()))
         remove_old(folder, keep, newest, warn)
 

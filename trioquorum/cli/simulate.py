@@ -214,9 +214,12 @@ def _run(plan: "Plan", *, trace: bool, record: Path | None) -> "Report":
         return run_plan(plan, tell=tell)
     from trioquorum.cli.shared import reporting_errors
     from trioquorum.simulator.live import simulate_recorded
+    from trioquorum.storage.disk import persist
 
     with reporting_errors(), record.open("wb") as file:
         report, left_out = simulate_recorded(plan, file, tell=tell)
+        file.flush()
+        persist(record)
     typer.echo(f"written: {record}" + (f", without the last {counted(left_out, 'event')}" if left_out else ""))
     return report
 
@@ -274,8 +277,11 @@ def _shrink(report: "Report") -> "Shrunk":
 def _save(report: "Report", shrunk: "Shrunk | None", file: Path) -> None:
     import msgspec
 
+    from trioquorum.storage.disk import persist
+
     plan = report.plan if shrunk is None else report.plan.restricted_to(shrunk.faults, shrunk.workloads)
     file.write_bytes(msgspec.json.format(msgspec.json.encode(plan)) + b"\n")
+    persist(file)
     typer.echo(f"written: {file}")
 
 

@@ -68,6 +68,8 @@ def _write_file(file: Path, lines: Iterable[str]) -> None:
     Raises:
         OSError: it cannot be written; ``filename`` is ``file``.
     """
+    from trioquorum.storage.disk import persist
+
     try:
         with tempfile.TemporaryDirectory(prefix=".export-", dir=file.parent) as directory:
             unfinished = Path(directory, "unfinished")
@@ -78,6 +80,10 @@ def _write_file(file: Path, lines: Iterable[str]) -> None:
             unfinished.rename(file)
     except OSError as error:
         raise OSError(error.errno, f"{error.strerror}; the file was not created", str(file)) from None
+    try:
+        persist(file)
+    except OSError as error:
+        raise OSError(error.errno, f"{error.strerror}; the file may not be on disk", str(file)) from None
 
 
 def import_(

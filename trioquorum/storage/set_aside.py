@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import StorageError
-from trioquorum.portable import copy_mode, flush_path, make_private_directory
-from trioquorum.storage.disk import RealDisk, sync_directory
+from trioquorum.portable import copy_mode, make_private_directory
+from trioquorum.storage.disk import RealDisk, persist
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 
 RESYNC_MARKER: Final = "resync"
@@ -109,6 +109,6 @@ def move_aside(folder: Path, mark: str) -> Path:
 
 def _flush(path: Path) -> None:
     try:
-        (sync_directory if path.is_dir() else flush_path)(path)
+        persist(path)
     except OSError as error:
         raise StorageError(f"{path}: cannot be flushed: {error.strerror}") from None

@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from itertools import product
@@ -13,7 +14,9 @@ import pytest
 
 from tests.kit.command_line import run
 from tests.kit.samples import sample
+from tests.storage.kit import OnDisk
 from tests.tools.backup.directories import lay_out
+from trioquorum.cli import subtrees
 from trioquorum.storage.set_aside import set_aside
 from trioquorum.tools.backup import archive, cleanup
 
@@ -72,16 +75,51 @@ def test_interrupted_backup_leaves_nothing_behind(source, tmp_path, target, step
     assert subprocess.run([sys.executable, "-c", INTERRUPTED, step, number, *command], check=False).returncode
     if fault != "SIGKILL" and step != "rmtree":
         assert files(folder.parent) == before
-    code, _, err = run(*command)
-    if (target, step, fault) == ("existing", "flush", "SIGKILL"):  # Killed between two renames.
-        assert (code, "is not empty, it contains snapshot." in err) == (3, True)
-    else:
-        assert (code, files(folder.parent)) == (0, ["backup", "snapshot"])
-        assert not list(folder.parent.rglob("*.partial"))
+    assert (run(*command)[0], files(folder.parent)) == (0, ["backup", "snapshot"])
+    assert not list(folder.parent.rglob("*.partial"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lock", ["free", "held", "unsupported"])
+@pytest.mark.parametrize("target", ["existing", "new/nested/backup"])
+def test_backup_works_after_a_power_failure_at_any_flush(source, tmp_path, target):
+    (tmp_path / "volume/existing").mkdir(parents=True)
+    with OnDisk(tmp_path / "volume") as durable:
+        assert run("backup", tmp_path / "volume" / target, "--data-dir", source)[0] == 0
+    assert durable.left().items() >= durable.there().items()
+    for number, state in enumerate({tuple(each.items()) for each in durable.states}):
+        for name, data in state:
+            (file := tmp_path / str(number) / name).parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(data)
+        folder = tmp_path / str(number) / target
+        assert (folder / archive.MANIFEST).exists() or run("backup", folder, "--data-dir", source)[0] == 0
+        archive.read(folder)
+
+
+def test_export_and_restore_are_on_disk_when_they_return(source, tmp_path):
+    assert run("backup", tmp_path / "backup", "--data-dir", source)[0] == 0
+    (volume := tmp_path / "volume").mkdir()
+    with OnDisk(volume) as durable:
+        subtrees._write_file(volume / "tree.json", ["{}"])
+        assert durable.left() == {"tree.json": b"{}"}
+        assert run("restore", tmp_path / "backup", volume / "new/nested/data")[0] == 0
+    assert durable.left() == durable.there()
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
+def test_full_volume_names_the_remedy_and_keeps_the_old_backup(source, tmp_path, monkeypatch, number):
+    def fail(*_):
+        raise OSError(number, os.strerror(number))
+
+    command = ["backup", folder := tmp_path / "backups", "--data-dir", source, "--keep", 1]
+    assert run(*command)[0] == 0
+    monkeypatch.setattr(archive, "write_snapshot", fail)
+    code, _, err = run(*command)
+    assert (code, f"the volume of {folder} is full" in err, "delete the oldest" in err) == (3, True, True)
+    assert files(folder) == ["backup", "snapshot"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lock", ["free", "held", "unsupported", "left by this host", "left by another host"])
 def test_only_abandoned_backups_are_removed(source, tmp_path, monkeypatch, lock):
     def refuse(_):
         raise BlockingIOError if lock == "held" else OSError(errno.ENOLCK, "no locks")
@@ -90,12 +128,16 @@ def test_only_abandoned_backups_are_removed(source, tmp_path, monkeypatch, lock)
     for name, file in {OLD: "snapshot.1", RECENT: "snapshot.1", "mine.partial": "snapshot.1", foreign: "notes"}.items():
         (folder / name).mkdir(parents=True)
         (folder / name / file).touch()
-    if lock != "free":
+    for path in (folder / OLD, folder / OLD / "snapshot.1", folder / RECENT):
+        os.utime(path, (0, 0))
+    if lock.startswith("left"):
+        (folder / cleanup.LOCK_NAME).write_text(f"{socket.gethostname()}{'' if 'this' in lock else '2'}\n")
+    elif lock != "free":
         monkeypatch.setattr(cleanup, "lock_file", refuse)
         monkeypatch.setattr(cleanup, "LOCK_TIMEOUT_S", cleanup.LOCK_POLL_S)
     code, _, err = run("backup", folder, "--data-dir", source, "--keep", 1)
     assert (code, f"removed {folder / OLD}" in err, "waiting" in err) == (0, True, lock == "held")
-    kept = {"mine.partial", foreign} | (set() if lock == "free" else {RECENT})
+    kept = {"mine.partial", foreign} | (set() if lock == "left by this host" else {RECENT})
     assert {each.name for each in folder.glob("*.partial")} == kept
 
 

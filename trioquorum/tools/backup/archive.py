@@ -20,7 +20,7 @@ from trioquorum.errors import ConfigError, CorruptSnapshot, StorageError
 from trioquorum.offline.snapshots import load
 from trioquorum.portable import copy_mode, flush_file, make_private_directory, open_file
 from trioquorum.storage.contents import BACKUP_MANIFEST, ROTATED_NAME, Kind, inspect_directory
-from trioquorum.storage.disk import sync_directory
+from trioquorum.storage.disk import persist
 from trioquorum.storage.provenance import founded_ms
 from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
 from trioquorum.storage.snapshot_format import snapshot_chunks
@@ -35,6 +35,8 @@ from trioquorum.zab.standing import is_foreign
 MANIFEST: Final = BACKUP_MANIFEST
 FORMAT: Final = 1
 PARTIAL: Final = ".partial"
+EXPIRED: Final = ".expired.partial"
+"""The suffix of an old backup while it is being removed."""
 CHUNK_BYTES: Final = 256 << 10
 MANIFEST_BYTES_MAX: Final = 1 << 20
 
@@ -99,7 +101,7 @@ def write(
         StorageError: the directory is not empty.
         OSError: the write failed; nothing is left under that name.
     """
-    require_empty(folder)
+    require_empty(folder, is_for_backup=True)
     exists = folder.is_dir()
     # An interrupted backup leaves this directory, and it is removed below.
     leftover = folder / PARTIAL if exists else folder.with_name(folder.name + PARTIAL)
@@ -149,14 +151,28 @@ def _fill_in_place(folder: Path) -> Iterator[Path]:
                 file.unlink(missing_ok=True)
         _remove(partial)
 
+    if orphan := _find_orphaned_snapshot(folder):
+        (folder / orphan).unlink()
+        flush(folder)
     _remove(partial)
     with cleaning_up(clean_up):
         partial.mkdir(0o700)
         yield partial
+        persist(partial)  # After a power failure, the manifest there identifies a snapshot that was already moved.
         for file in sorted(partial.iterdir(), key=lambda each: each.name == MANIFEST):
             moved.append(folder / file.name)
             file.rename(moved[-1])
             flush(folder)
+
+
+def _find_orphaned_snapshot(folder: Path) -> str | None:
+    """Return the name of the snapshot that an interrupted backup has moved into ``folder`` without its manifest."""
+    with suppress(StorageError, OSError):
+        manifest = _manifest(folder / PARTIAL)
+        file = folder / manifest.snapshot
+        if file.name == manifest.snapshot and not (folder / MANIFEST).exists() and _sha256(file) == manifest.sha256:
+            return file.name
+    return None
 
 
 def read(folder: Path, done: Callable[[int], object] = lambda _: None) -> tuple[Manifest, DataTree]:
@@ -205,8 +221,10 @@ def _sha256(file: Path) -> str:
 # Files
 
 
-def require_empty(folder: Path) -> None:
+def require_empty(folder: Path, *, is_for_backup: bool = False) -> None:
     """Check that a directory is missing or empty. ``lost+found`` and an interrupted backup do not count.
+
+    The snapshot that such a backup has already moved up is ignored only with ``is_for_backup``: ``write`` replaces it.
 
     Raises:
         StorageError: it is not empty, or is not a directory.
@@ -216,7 +234,8 @@ def require_empty(folder: Path) -> None:
     if (found := inspect_directory(folder)).kind is not Kind.NOTHING:
         advice = ", or add to these backups with --keep" if found.kind is Kind.BACKUPS else ""
         raise StorageError(f"{found}, so it is not empty; choose a different path{advice}")
-    if names := sorted({file.name for file in folder.iterdir()} - {"lost+found", PARTIAL}) if folder.is_dir() else []:
+    ignored = {"lost+found", PARTIAL, _find_orphaned_snapshot(folder) if is_for_backup else None}
+    if names := sorted(file.name for file in folder.iterdir() if file.name not in ignored) if folder.is_dir() else []:
         raise StorageError(f"{folder}: is not empty, it contains {names[0]}; move that away or choose a different path")
 
 
@@ -284,8 +303,8 @@ def write_durably(file: Path, data: bytes) -> None:
 
 
 def flush(folder: Path) -> None:
-    """Fsync a directory, making its entries durable."""
-    sync_directory(folder)
+    """Make a directory and its entries durable."""
+    persist(folder)
 
 
 # Rotation: a directory of backups named by timestamp, of which the newest are kept.
@@ -299,16 +318,26 @@ def timestamped_name(now_ms: int) -> str:
 def remove_unfinished(shelf: Path, before_ms: int | None, warn: Callable[[str], object]) -> None:
     """Remove the unfinished backups that killed commands have left in ``shelf``, and report each to ``warn``.
 
-    If other commands may be running there, ``before_ms`` restricts this to backups that began before that Unix time.
+    If other commands may be running there, ``before_ms`` spares the backups that were written to since that Unix time.
     """
     for each in sorted(shelf.glob(f"*{PARTIAL}")):
-        if ROTATED_NAME.fullmatch(each.stem) and (before_ms is None or each.stem < timestamped_name(before_ms)):
-            try:
-                if not each.is_symlink() and _has_only_backup_files(each):
-                    _remove(each)
-                    warn(f"removed {each}, which an interrupted backup had left")
-            except OSError as error:
-                warn(f"cannot remove {each}, which an interrupted backup has left: {error.strerror}")
+        is_expired = ROTATED_NAME.fullmatch(each.name.removesuffix(EXPIRED))
+        if each.is_symlink() or not (is_expired or ROTATED_NAME.fullmatch(each.stem)):
+            continue
+        try:
+            if not _has_only_backup_files(each):
+                continue
+            if is_expired or before_ms is None or _last_written_ms(each) < before_ms:
+                _remove(each)
+                warn(f"removed {each}, which an interrupted backup had left")
+            else:
+                warn(f"keeping {each} for now, because another backup may still be writing to it")
+        except OSError as error:
+            warn(f"cannot remove {each}, which an interrupted backup has left: {error.strerror}")
+
+
+def _last_written_ms(folder: Path) -> float:
+    return max(each.stat().st_mtime for each in (folder, *folder.iterdir())) * 1000
 
 
 def remove_old(shelf: Path, keep: int, newest: Path, warn: Callable[[str], object] = lambda _: None) -> list[Path]:
@@ -347,7 +376,7 @@ def remove_old(shelf: Path, keep: int, newest: Path, warn: Callable[[str], objec
                 )
     for each in old:
         # Without the rename, an interruption could leave a snapshot without a manifest, which nothing would remove.
-        doomed = each if each.is_symlink() else each.rename(each.with_name(each.name + PARTIAL))
+        doomed = each if each.is_symlink() else each.rename(each.with_name(each.name + EXPIRED))
         shutil.rmtree(doomed)
     return old
 

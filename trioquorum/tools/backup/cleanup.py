@@ -2,13 +2,22 @@
 
 import os
 import signal
+import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from trioquorum.portable import close_lock, lock_file, make_private_directory, open_lock, shutdown_signals
+from trioquorum.portable import (
+    close_lock,
+    lock_file,
+    make_private_directory,
+    open_lock,
+    read_at,
+    shutdown_signals,
+    write_at,
+)
 
 LOCK_NAME: Final = ".backup-lock"
 LOCK_TIMEOUT_S: Final = 60.0
@@ -39,7 +48,10 @@ def cleaning_up(clean_up: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def locked_directory(folder: Path, warn: Callable[[str], object]) -> Iterator[bool]:
-    """Lock a directory of backups against other commands, and yield whether that succeeded.
+    """Lock a directory of backups against other commands. Yield True if the previous holder is known to have died.
+
+    The lock alone does not prove that an unfinished backup is abandoned: version 0.2.0 does not take it, and on NFS it
+    may be local to each host. So the holder writes its host name into the lock file, which only a killed one leaves.
 
     A backup is more important than the lock. So the block also runs if the file system has no locks, or if another
     command holds the lock for ``LOCK_TIMEOUT_S``. A directory that was created for the lock is removed if it stays
@@ -65,9 +77,12 @@ def locked_directory(folder: Path, warn: Callable[[str], object]) -> Iterator[bo
                 each.rmdir()
 
     with cleaning_up(release):
+        host, has_holder_died = os.fsencode(socket.gethostname()) + b"\n", False
         with suppress(OSError):  # If the directory is not writable, the backup reports that.
-            fd = _wait_for_lock(file, warn)
-        yield fd is not None
+            if (fd := _wait_for_lock(file, warn)) is not None:
+                has_holder_died = read_at(fd, len(host), 0) == host
+                write_at(fd, host, 0, 0)
+        yield has_holder_died
 
 
 def _wait_for_lock(file: Path, warn: Callable[[str], object]) -> int | None:

@@ -249,7 +249,7 @@ async def back_up_ensemble(
         StorageError: ``folder`` is not empty.
         OSError: the backup cannot be written.
     """
-    archive.require_empty(folder)
+    archive.require_empty(folder, is_for_backup=True)
     addresses = await _addresses(server, targets, patience_s)
     transports, _ = with_credentials(Transports(), None if server is None else server.peer_tls, links, Events())
     copy = await copy_tree(
@@ -308,7 +308,7 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
         StorageError: a server would not start from the directory, data is missing, or ``folder`` is not empty.
         OSError: the backup cannot be written.
     """
-    archive.require_empty(folder)
+    archive.require_empty(folder, is_for_backup=True)
     layout = find_layout(data_dir, log_dir)
     require_log_dir(layout)
     try:
