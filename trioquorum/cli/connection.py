@@ -70,7 +70,9 @@ class ConnectionOptions(msgspec.Struct, frozen=True):
     tls_certificate: ClientCertificate = None
     wait_s: Annotated[
         float | None,
-        typer.Option("--wait", metavar="SECONDS", help="Connection timeout [default: 5].", min=0, max=WAIT_S_MAX),
+        typer.Option(
+            "--wait", metavar="SECONDS", help="Connection timeout [default: 5; 30 for lock].", min=0, max=WAIT_S_MAX
+        ),
     ] = None
 
     # Which ensemble

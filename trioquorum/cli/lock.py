@@ -3,6 +3,7 @@
 import math
 from typing import Annotated, Final
 
+import msgspec
 import trio
 import typer
 
@@ -15,6 +16,8 @@ from trioquorum.tree.paths import validate_path
 
 SESSION_TIMEOUT_S: Final = 30.0
 """Long enough for servers with the default tick to replace a frozen leader before the command gets SIGTERM."""
+CONNECT_TIMEOUT_S: Final = 30.0
+"""The default of ``--wait``. It outlasts an election, which would otherwise make every machine skip a cron job."""
 SESSION_TIMEOUT_S_MAX: Final = 2_000_000
 """The protocol has 31 bits for the timeout in milliseconds."""
 
@@ -76,13 +79,18 @@ def lock(
 
     The command is ended before another client can get the lock. It finds its fencing token in the environment variable
     TRIOQUORUM_FENCING_TOKEN. The exit code is the command's own, 75 if the lock was not acquired, or 76 if it was lost.
+
+    Use --timeout to limit the wait for the lock. Unlike in flock, --wait limits only the wait for a connection.
     """
     if not CAN_EXEC:
         exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
     if not command[0].strip():
         exit_with(Exit.CONFIG, "the name of the command is empty, perhaps from an unset shell variable")
+    from trioquorum.tools.lock.command import report
     from trioquorum.tools.lock.wrapper import NOT_ACQUIRED, Job, die_of_sigint, run_job
 
+    if options.wait_s is None:
+        options = msgspec.structs.replace(options, wait_s=CONNECT_TIMEOUT_S)
     session_timeout_ms = round(1000 * (session_timeout_s or SESSION_TIMEOUT_S))
     job = Job(path, command, None if session_timeout_s is None else session_timeout_ms, timeout_s, period_s)
     try:
@@ -90,8 +98,8 @@ def lock(
             outcome = trio.run(run_job, job, options.client(session_timeout_ms), options.identities())
     except typer.Exit as failure:  # The codes of the other client commands could be mistaken for the command's own.
         raise typer.Exit(Exit.CONFIG if failure.exit_code == Exit.CONFIG else NOT_ACQUIRED) from None
+    if outcome.reason:
+        report(printable(outcome.reason))
     if outcome.is_interrupted:
         die_of_sigint()
-    if outcome.reason:
-        exit_with(outcome.code, printable(outcome.reason))
     raise typer.Exit(outcome.code)

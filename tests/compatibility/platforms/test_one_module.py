@@ -39,7 +39,8 @@ LINUX_ONLY = {
     "server/io_workers/processes.py": r"socket\.AF_UNIX|pass_fds=",
     "server/io_workers/sockets.py": r"socket\.send_fds",
     # `trioquorum lock` refuses to run on Windows.
-    "tools/lock/command.py": r"os\.(waitpid|WNOHANG)|signal\.(SIG\w+|pthread_sigmask)",
+    "tools/lock/command.py": r"os\.(waitpid|WNOHANG|getpgrp)|signal\.SIG\w+",
+    "tools/lock/group_probe.py": r"signal\.(SIG\w+|pthread_sigmask)",
     "tools/lock/terminal.py": r".*",
     "tools/lock/watchdog.py": r".*",
 }

@@ -13,6 +13,7 @@ from trioquorum.client.blocking import Lock
 
 PATH = "/locks/job"
 PROGRAM = [sys.executable, *MODULE, "lock"]
+LEFTOVERS = "trioquorum: processes that outlived the command were ended, so their work may be incomplete\n"
 
 
 class Wrappers(ExitStack):
@@ -59,9 +60,14 @@ def pause(process):
     os.waitid(os.P_PID, process.pid, os.WSTOPPED)
 
 
+def read_state(pid):
+    """Return the letter for a process's state, which is "X" if the process does not exist."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
+    except (FileNotFoundError, ProcessLookupError):
+        return "X"
+
+
 def is_running(pid):
     """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
+    return read_state(pid) not in "XZ"

@@ -25,6 +25,7 @@ from trioquorum.tools.lock.wrapper import FORWARDED_SIGNALS
 pytestmark = [pytest.mark.realtime, pytest.mark.timeout(180)]
 
 ONCE = ("--once-per", 600)
+NO_INTERPRETER = "its interpreter was not found; check its #! line"
 
 
 # The command line
@@ -103,6 +104,7 @@ def test_command_does_not_inherit_pythons_locale_coercion(wrappers, locale, outp
         ("exit 9", 0o700, 9, ""),
         ("#!/bin/sh\nkill -KILL $$", 0o700, 137, ""),
         ("exit 9", 0o600, 126, "trioquorum: ./job cannot be executed: Permission denied\n"),
+        ("#!/missing", 0o700, 127, f"trioquorum: ./job cannot be executed: {NO_INTERPRETER}\n"),
         (None, None, 127, "trioquorum: command not found: ./job\n"),
     ],
 )
@@ -135,7 +137,21 @@ def test_session_timeout_that_the_servers_limit_is_reported(wrappers):
     assert (code, "session timeout to 40 s" in errors) == (0, True)
 
 
+@pytest.mark.slow
+def test_development_mode_shows_no_warning(wrappers):
+    assert wrappers.run("--", "true", env=os.environ | {"PYTHONDEVMODE": "1"}) == (0, "", "")
+
+
 # Signals
+
+
+@pytest.mark.slow
+def test_resized_window_does_not_end_the_wait(wrappers):
+    with Lock(wrappers.client, PATH):
+        waiter = wrappers.start("--", "echo", "ran")
+        wrappers.wait_for_contenders(2)
+        os.killpg(waiter.pid, signal.SIGWINCH)
+    assert finish(waiter) == (0, "ran\n", "")
 
 
 @pytest.mark.slow
@@ -158,13 +174,14 @@ def test_signals_are_forwarded_once_and_cleanup_is_not_limited(wrappers):
     assert finish(holder) == (0, "set()\n", "")
 
 
-@pytest.mark.parametrize("name", sample(FORWARDED_SIGNALS, long=["SIGTERM", "SIGINT"]))
+@pytest.mark.parametrize("name", sample(FORWARDED_SIGNALS, long=["SIGTERM", "SIGINT", "SIGHUP"]))
 def test_signal_ends_the_wait(wrappers, name):
     with Lock(wrappers.client, PATH):
         waiter = wrappers.start("--", "echo", "ran", prefix=["env", "--default-signal"])
         wrappers.wait_for_contenders(2)
         waiter.send_signal(signal.Signals[name])
-        assert finish(waiter) == (-signal.SIGINT if name == "SIGINT" else 128 + signal.Signals[name], "", "")
+        message = "" if name in ("SIGTERM", "SIGINT") else f"trioquorum: {name} ended the wait for {PATH}\n"
+        assert finish(waiter) == (-signal.SIGINT if name == "SIGINT" else 128 + signal.Signals[name], "", message)
         assert len(wrappers.contenders()) == 1
 
 
@@ -282,8 +299,9 @@ def test_process_1_of_a_container_reaps_orphans_and_ends_the_command(wrappers, l
     [wrapper] = child_commands(container.pid)
     assert wrappers.contenders()[0].name.endswith(" pid 1")
 
+    helpers = set(child_commands(wrapper))
     subprocess.run(["nsenter", "--pid", "--target", str(wrapper), "sh", "-c", "sleep 0.1 &"], check=True)
-    wait_until("the orphan is reaped", lambda: list(child_commands(wrapper)) == [find_watchdog(wrapper)])
+    wait_until("the orphan is reaped", lambda: set(child_commands(wrapper)) == helpers)
 
     if event == "SIGTERM":
         os.kill(wrapper, signal.SIGTERM)

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 
 import pytest
 
@@ -10,7 +11,7 @@ from tests.kit.lock_workers import find_watchdog
 from tests.kit.processes import Ensemble
 from tests.kit.relays import SilenceableRelay
 from tests.kit.samples import sample
-from tests.tools.lock.kit import PATH, Wrappers, finish, is_running, pause, signal_watchdog
+from tests.tools.lock.kit import LEFTOVERS, PATH, PROGRAM, Wrappers, finish, is_running, pause, signal_watchdog
 from trioquorum.client.blocking import Client
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -46,7 +47,10 @@ def check_handover(wrappers, port, log, event):
         code, _, errors = finish(holder)
     assert (log.holders(), log.violations()) == (["first", "second"], [])
     assert code == expected_code
-    assert [line.partition(",")[0] for line in errors.splitlines()] == [f"trioquorum: {PATH} was lost"] * (code == 76)
+    if code == 76:
+        assert [line.partition(",")[0] for line in errors.splitlines()] == [f"trioquorum: {PATH} was lost"]
+    else:
+        assert errors == ("" if code == -signal.SIGKILL else LEFTOVERS)
 
 
 @pytest.mark.parametrize("event", sample(EVENTS, long=[it for it in EVENTS if it not in ONLY_NIGHTLY]))
@@ -109,6 +113,15 @@ def test_exit_code_is_kept_if_the_command_ended_before_a_stopped_wrapper_lost_th
     wrappers.wait_for_contenders(0)
     holder.send_signal(signal.SIGCONT)
     assert finish(holder) == (3, "", "")
+
+
+@pytest.mark.long
+def test_cron_job_waits_through_an_election_with_the_default_timeouts(tmp_path):
+    with Ensemble(tmp_path, tick_time_ms=2000).start() as ensemble:
+        ensemble.wait_serving()
+        ensemble.pause(ensemble.leader())
+        command = [*PROGRAM, PATH, "-E", ensemble.hosts, "--once-per", "3600", "--", "echo", "ran"]
+        assert subprocess.check_output(command, text=True) == "ran\n"
 
 
 @pytest.mark.nightly

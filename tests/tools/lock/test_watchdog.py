@@ -25,15 +25,17 @@ class Supervised:
         ours, theirs = socket.socketpair()
         with theirs:
             command = [sys.executable, "-S", "-P", watchdog.__file__, str(theirs.fileno())]
-            process = subprocess.Popen(command, pass_fds=[theirs.fileno()], stdout=subprocess.PIPE, text=True)
+            process = subprocess.Popen(
+                command, pass_fds=[theirs.fileno()], stdout=subprocess.PIPE, text=True, start_new_session=True
+            )
         self.output = stack.enter_context(process).stdout
         self.channel = Channel(stack.enter_context(ours))
         stack.callback(self.channel.send, Message.LEASE, 0, 0)
         self.channel.send(Message.COMMAND, *(word.encode().hex() for word in ("sh", "-c", script)))
 
-    def start(self, left_s, *more):
-        """Send a lease with a grace period of 100 seconds, the request to start, and ``more``, all at once."""
-        messages = [(Message.LEASE, elapsed_s() + left_s, 100), (Message.START, 1), *more]
+    def start(self, left_s, *more, grace_s=100):
+        """Send a lease, the request to start, and ``more``, all at once."""
+        messages = [(Message.LEASE, elapsed_s() + left_s, grace_s), (Message.START, 1), *more]
         self.channel.socket.sendall(b"".join(encode_message(*each) for each in messages))
 
     def reports(self):
@@ -87,7 +89,7 @@ def test_stopped_child_that_outlives_the_command_cleans_up(stack):
     child = "trap 'echo clean; exit' TERM; kill -STOP $$; sleep 100"
     stopped = 'until grep -q "^State:.T" /proc/$!/status; do sleep 0.01; done'
     command = Supervised(stack, f"trap '' HUP; sh <<'END' &\n{child}\nEND\n{stopped}; exit 3")
-    command.start(1000)
+    command.start(1000, grace_s=2)
     assert command.reports()[Message.ENDED] == [3]
     assert command.output.read() == "clean\n"
 

@@ -13,16 +13,17 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from typing import Final
 
 import trio
 
 from trioquorum.client.lease import Lease
 from trioquorum.client.recipes.handles import LockHandle, get_hold
-from trioquorum.process.lifecycle import notice
+from trioquorum.portable import signal_blocked
 from trioquorum.tools.lock import watchdog
-from trioquorum.tools.lock.terminal import handle_suspension, reclaim_terminal
+from trioquorum.tools.lock.group_probe import GroupProbe, all_signals_blocked
+from trioquorum.tools.lock.terminal import handle_suspension, is_interactive, signal_callers, suspend_wrapper
 from trioquorum.tools.lock.watchdog import (
     POLL_S,
     Channel,
@@ -30,8 +31,9 @@ from trioquorum.tools.lock.watchdog import (
     adopt_orphans,
     encode_message,
     kill_strays,
+    pass_terminal,
+    read_proc,
     signal_group,
-    signal_process,
     undo_locale_coercion,
 )
 
@@ -49,7 +51,9 @@ KILL_WARNING_S: Final = 5.0
 class GuardedCommand:
     """A command that a watchdog process runs at most once. ``open_command`` creates it."""
 
-    def __init__(self, channel: Channel, process: subprocess.Popen[bytes]) -> None:
+    def __init__(
+        self, channel: Channel, process: subprocess.Popen[bytes], probe: GroupProbe, *, has_other_children: bool
+    ) -> None:
         self.is_requested = False
         """True once the watchdog has been asked to start the command."""
         self.is_finished = False
@@ -58,6 +62,15 @@ class GuardedCommand:
         """The exit status of a command that ended under the lock; a negative number is the signal that ended it."""
         self.exec_errno: int | None = None
         """The reason why the program could not be executed."""
+        self.has_leftovers = False
+        """True if processes outlived the command, and had to be ended."""
+        self.has_received_sigint = False
+        """True if the wrapper or the terminal has sent SIGINT to the command."""
+        self._probe = probe
+        self._has_other_children = has_other_children
+        self._trio_token = trio.lowlevel.current_trio_token()
+        self._spares_daemons = False
+        self._is_suspending = False  # SIGTSTP has been forwarded, and SIGCONT has not.
         self._channel = channel
         self._watchdog = process
         self._is_ready = self._is_declined = self._is_unreachable = False
@@ -77,8 +90,16 @@ class GuardedCommand:
         return not (self._channel.is_closed or self._is_unreachable)
 
     def forward_signal(self, number: int) -> None:
-        """Send a signal to the command's group, or prevent the start. A signal handler may call this."""
-        self._channel.send(Message.SIGNAL, number)
+        """Send a signal to the command or its group, or prevent the start. A signal handler may call this."""
+        self.has_received_sigint |= number == signal.SIGINT
+        if number not in (signal.SIGTSTP, signal.SIGCONT):
+            self._channel.send(Message.SIGNAL, number, self._probe.has_received(number))
+            self._trio_token.run_sync_soon(self._probe.reset, idempotent=True)
+        elif number == signal.SIGTSTP and not self.is_requested:
+            suspend_wrapper()
+        elif number == signal.SIGTSTP or self._is_suspending:  # The wrapper stops only if the command does.
+            self._is_suspending = number == signal.SIGTSTP
+            self._channel.send(Message.SIGNAL, number, True)
 
     async def wait_watchdog_ended(self) -> None:
         """Wait until the watchdog has exited or is unreachable."""
@@ -97,7 +118,7 @@ class GuardedCommand:
             await trio.lowlevel.checkpoint_if_cancelled()
             self.is_requested = True
             send_lease()
-            self._send(Message.START, handle.fencing_token)
+            self._send(Message.START, handle.fencing_token, is_interactive())
             await self._supervise()
         finally:
             lease.on_change = lambda: None
@@ -113,9 +134,10 @@ class GuardedCommand:
                 return
             assert self._group is not None
             assert self._suspended_by is not None
-            if handle_suspension(self._group, self._suspended_by):
+            is_forwarded, self._is_suspending = self._is_suspending, False
+            if handle_suspension(self._group, self._suspended_by, is_forwarded=is_forwarded):
                 self._suspended_by = None
-                self._send(Message.SIGNAL, signal.SIGCONT)
+                self._send(Message.SIGNAL, signal.SIGCONT, True)
             elif self._suspended_by in (signal.SIGTTIN, signal.SIGTTOU):
                 await trio.sleep(POLL_S)  # No event reports that a running job has moved to the foreground.
             else:
@@ -133,24 +155,35 @@ class GuardedCommand:
         if (group := self._group) is None:
             return
         with trio.move_on_after(KILL_WARNING_S) as waiting:
-            await self._wait_empty(group)
+            await self._wait_empty(group, token)
         if waiting.cancelled_caught:
-            notice(f"waiting for process group {group} and its descendants, of which some have survived SIGKILL")
-            await self._wait_empty(group)
-        reclaim_terminal(group)
+            report(f"waiting for process group {group} and its descendants, of which some have survived SIGKILL")
+            await self._wait_empty(group, token)
+        pass_terminal(group, os.getpgrp())
 
     def _kill_group(self, token: int) -> None:
         if self._group is not None and not self.is_finished:
             signal_group(self._group, signal.SIGKILL)
-            if self._channel.is_closed:  # The wrapper adopts the watchdog's orphans, but may have other children too.
-                self._killed_strays |= kill_strays(self._group, os.getpid(), token)
-            else:
-                self._killed_strays |= kill_strays(self._group, self._watchdog.pid)
+            self._kill_strays(self._group, token)
 
-    async def _wait_empty(self, group: int) -> None:
-        while signal_group(group, 0) or any(signal_process(pid, 0) for pid in self._killed_strays):
+    def _kill_strays(self, group: int, token: int) -> None:
+        """Kill the strays below the watchdog, or below the wrapper if it has adopted them from the watchdog."""
+        is_adopted = self._channel.is_closed or self.is_finished
+        ancestor = os.getpid() if is_adopted else self._watchdog.pid
+        required_token = token if is_adopted and self._has_other_children else None
+        self._killed_strays |= kill_strays(group, ancestor, required_token, spare_daemons=self._spares_daemons)
+
+    async def _wait_empty(self, group: int, token: int) -> None:
+        while signal_group(group, 0) or self._killed_strays:
+            self._kill_strays(group, token)  # A process of another user survives SIGKILL, and may start more.
             with trio.move_on_after(POLL_S):  # Only the exit of this process's own children is reported.
-                await self._changed.wait()
+                if signal_group(group, 0) or self._forget_ended_strays():
+                    await self._changed.wait()
+
+    def _forget_ended_strays(self) -> bool:
+        """Remove the strays that have ended from the record, and return whether any stray is left."""
+        self._killed_strays = {pid for pid in self._killed_strays if read_proc(str(pid), "stat")}
+        return bool(self._killed_strays)
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -178,6 +211,14 @@ class GuardedCommand:
                     (self.exec_errno,) = values
                 case Message.SUSPENDED:
                     (self._suspended_by,) = values
+                case Message.TERMINAL_SIGNAL:
+                    self.has_received_sigint |= values[0] == signal.SIGINT
+                    signal_callers(values[0])
+                    self._probe.reset()
+                case Message.SPARE_DAEMONS:
+                    self._spares_daemons = True
+                case Message.LEFTOVERS:
+                    self.has_leftovers = True
                 case Message.KILLED:
                     self._killed_strays.update(values)
                 case Message.ENDED:
@@ -191,9 +232,7 @@ class GuardedCommand:
 
     async def _reap_children(self, child_events: AsyncIterator[int]) -> None:
         async for _ in child_events:
-            with suppress(ChildProcessError):
-                while os.waitpid(-1, os.WNOHANG)[0]:  # noqa: ASYNC222  (it does not block)
-                    pass
+            _reap_ended_children()
             self._notify()
 
     async def _prepare(self, words: Sequence[str]) -> None:
@@ -215,10 +254,12 @@ async def open_command(words: Sequence[str]) -> AsyncIterator[GuardedCommand]:
     """Start a watchdog for the command ``words``. It starts before the wait for the lock, to shorten the handover."""
     adopt_orphans()
     undo_locale_coercion()
+    has_other_children = _reap_ended_children()  # A shell that runs ``exec trioquorum`` passes on its children.
     ours, theirs = socket.socketpair()
-    with ours, trio.open_signal_receiver(signal.SIGCHLD) as child_events:
+    with ours, trio.open_signal_receiver(signal.SIGCHLD) as child_events, closing(GroupProbe()) as probe:
         with theirs:
-            command = GuardedCommand(Channel(ours), _start_watchdog(theirs))
+            process = _start_watchdog(theirs)
+        command = GuardedCommand(Channel(ours), process, probe, has_other_children=has_other_children)
         async with trio.open_nursery() as nursery:
             # ``run`` needs both tasks to end the group, even after a cancellation.
             helpers = trio.CancelScope(shield=True)
@@ -235,14 +276,30 @@ async def open_command(words: Sequence[str]) -> AsyncIterator[GuardedCommand]:
                 yield command
             finally:
                 helpers.cancel()
+                with process:  # The command has ended or was never requested, so the watchdog has no work left.
+                    process.kill()
+
+
+def report(line: str) -> None:
+    """Write a line to stderr. A closed pipe or terminal is ignored, because it must not change the exit code."""
+    if sys.stderr is not None:
+        with suppress(OSError), signal_blocked(signal.SIGTTOU):
+            os.write(2, f"trioquorum: {line}\n".encode(sys.stderr.encoding, "backslashreplace"))
+
+
+def _reap_ended_children() -> bool:
+    """Reap the children of this process that have ended, and return whether any child is left."""
+    try:
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _start_watchdog(channel: socket.socket) -> subprocess.Popen[bytes]:
     """Start a watchdog with all signals blocked. It inherits the caller's descriptors, to pass them to the command."""
     channel.set_inheritable(True)
     arguments = [sys.executable, "-S", "-P", watchdog.__file__, str(channel.fileno())]
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    try:
+    with all_signals_blocked():
         return subprocess.Popen(arguments, close_fds=False, process_group=0)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

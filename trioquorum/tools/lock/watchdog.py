@@ -7,16 +7,21 @@ stopped. The command must therefore end unless the wrapper keeps reporting a lat
 
 The wrapper, the watchdog and the command each have a process group, so a signal to one group spares the others.
 
-====================================  =======  ==========================================
-event                                 SIGTERM  SIGKILL
-====================================  =======  ==========================================
-only the grace period is left         at once  at the end of the lease
-the wrapper dies                      at once  at the end of the lease
-the command ends and leaves children  soon     after the grace period, within the lease
-====================================  =======  ==========================================
+=====================================  ======================  ========================================
+event                                  SIGTERM                 SIGKILL
+=====================================  ======================  ========================================
+only the grace period is left          at once                 at the end of the lease
+the wrapper dies                       at once                 at the end of the lease
+the command exits and leaves children  after the grace period  one grace period later, within the lease
+a signal kills only the command        after a second          one grace period later, within the lease
+=====================================  ======================  ========================================
 
-A *stray* is a descendant of the command that has left the group but not the session, as GNU ``timeout`` does. On Linux,
-strays get the signals in the table too, and the group counts as empty only when they are gone.
+A *stray* is a descendant of the command that has left the group, as under GNU ``timeout`` or ``su``. On Linux, strays
+get the signals in the table too, and the group counts as empty only when they are gone. If the command ends by itself,
+its descendants in other sessions are daemons that it meant to leave, so they do not count as strays.
+
+A terminal signals only its foreground group, but Ctrl-C must also reach the script that has called the wrapper. At a
+terminal, the watchdog therefore adds a *relay* process to the command's group, which reports the terminal's signals.
 
 The watchdog exits when the group is empty or has been sent SIGKILL. It never blocks on the wrapper, and it keeps all
 signals but SIGCHLD blocked, so that a signal to every process of a service does not end it before the command.
@@ -46,7 +51,13 @@ POLL_S: Final = 0.5
 """The longest sleep while a command runs. No timer reports that the machine has resumed from a suspend."""
 
 LINGER_S: Final = 1.0
-"""How long the children of an ended command may finish by themselves, as ``tee`` does in ``exec > >(tee log)``."""
+"""The shortest time in which the children of an ended command may finish, as ``tee`` does in ``exec > >(tee log)``."""
+
+STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGQUIT")
+"""The signals that ask a command to end. A command that has received one does not end by itself, even with code 0."""
+
+JOB_CONTROL_SIGNALS: Final = ("SIGTSTP", "SIGCONT", "SIGWINCH")
+"""The forwarded signals that end no process, and therefore do not prevent the start."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -58,8 +69,8 @@ class Message(StrEnum):
     # To the watchdog
     COMMAND = "command"  # the words of the command, in hexadecimal
     LEASE = "lease"  # the end of the lease on the clock of ``elapsed_s``, and the grace period
-    START = "start"  # the fencing token
-    SIGNAL = "signal"  # the number of a signal to forward
+    START = "start"  # the fencing token, and whether the command starts in the terminal's foreground
+    SIGNAL = "signal"  # the number of a signal to forward, and whether it is for the whole group
 
     # To the wrapper
     READY = "ready"
@@ -67,6 +78,9 @@ class Message(StrEnum):
     NOT_STARTED = "not started"  # a signal has arrived, or the lease is about to end
     EXEC_FAILED = "exec failed"  # the errno
     SUSPENDED = "suspended"  # the number of the signal that has stopped the command
+    TERMINAL_SIGNAL = "terminal signal"  # the number of a signal that the terminal has sent to the command's group
+    SPARE_DAEMONS = "spare daemons"  # the command has ended by itself
+    LEFTOVERS = "leftovers"  # processes have outlived the command, and are being ended
     KILLED = "killed"  # the ids of the strays that have been sent SIGKILL
     ENDED = "ended"  # the command's exit status, or None if the watchdog has ended the command
 
@@ -78,7 +92,11 @@ class Watchdog:
         self._channel = channel
         self._words: list[bytes] = []
         self._expires_at, self._grace_s = -math.inf, 0.0
-        self._is_signalled = False
+        self._wrapper = os.getppid()
+        self._wrapper_group = os.getpgid(self._wrapper)
+        self._signals: set[str] = set()  # The names of the signals for the command, except those of job control.
+        self._relay: int | None = None
+        self._spares_daemons = self._is_suspended = False
         self._group: int | None = None
         self._status: int | None = None
         self._lingers_until = math.inf
@@ -101,13 +119,16 @@ class Watchdog:
         is_empty = False
         try:
             while not (is_empty := self._check_group(self._group)) and elapsed_s() < self._kill_deadline:
-                due = self._kill_deadline if self._kill_at < math.inf else self._expires_at - self._grace_s
+                terminate_at = min(self._lingers_until, self._expires_at - self._grace_s)
+                due = self._kill_deadline if self._kill_at < math.inf else terminate_at
                 self._handle_messages(max(0.0, min(POLL_S, due - elapsed_s())))
         finally:
             if not is_empty:
                 signal_group(self._group, signal.SIGKILL)
-                self._channel.send(Message.KILLED, *kill_strays(self._group, os.getpid()))
-        self._channel.send(Message.ENDED, None if self._is_aborted else self._status)
+                strays = kill_strays(self._group, os.getpid(), spare_daemons=self._spares_daemons)
+                self._channel.send(Message.KILLED, *strays)
+        if not self._channel.send(Message.ENDED, None if self._is_aborted else self._status):
+            pass_terminal(self._group, self._wrapper_group)  # The caller of a killed wrapper may need the terminal.
 
     @property
     def _kill_deadline(self) -> float:
@@ -125,7 +146,7 @@ class Watchdog:
             poll.register(self._channel.socket, select.POLLIN)
         if self._child_events in dict(poll.poll(None if timeout_s is None else 1000 * timeout_s)):
             os.read(self._child_events, 4096)
-        token = None
+        start = None
         for kind, *values in self._channel.receive():
             match kind:
                 case Message.COMMAND:
@@ -133,25 +154,45 @@ class Watchdog:
                 case Message.LEASE:
                     self._expires_at, self._grace_s = values
                 case Message.START:
-                    (token,) = values
-                case Message.SIGNAL if self._group is None:
-                    self._is_signalled = True
-                case Message.SIGNAL if self._group is not None:
-                    signal_group(self._group, values[0])
-        if token is not None and not self._channel.is_closed:
-            self._start(token)
+                    start = values
+                case Message.SIGNAL:
+                    self._forward_signal(*values)
+        if start is not None and not self._channel.is_closed:
+            self._start(*start)
 
-    def _start(self, token: int) -> None:
+    def _forward_signal(self, number: int, is_for_group: bool = False) -> None:
+        if (name := signal.Signals(number).name) not in JOB_CONTROL_SIGNALS:
+            self._signals.add(name)
+        if self._group is None:
+            return
+        if self._status is not None and name in STOP_SIGNALS and self._kill_at == math.inf:
+            self._lingers_until = elapsed_s()
+        elif is_for_group or self._status is not None:
+            signal_group(self._group, number)
+        else:
+            signal_process(self._group, number)
+
+    def _start(self, token: int, in_foreground: bool = False) -> None:
+        """Fork the command. It waits for the end of a pipe, so that its group and terminal are ready when it runs."""
+        reader, writer = os.pipe()
         if not (pid := os.fork()):
             try:
+                os.close(writer)
+                os.read(reader, 1)
                 self._exec(token)
             except OSError as error:
                 self._channel.send(Message.EXEC_FAILED, error.errno)
             finally:
                 os._exit(1)
         self._group = pid
-        with suppress(OSError):  # The child does the same, because either process may run first.
+        with suppress(OSError):
             os.setpgid(pid, pid)
+            if read_foreground_group() is not None:
+                self._relay = _start_relay(self._channel, pid, writer)
+            if in_foreground:
+                pass_terminal(self._wrapper_group, pid)
+        os.close(reader)
+        os.close(writer)
 
     def _exec(self, token: int) -> NoReturn:
         """Replace the forked child with the command.
@@ -167,7 +208,7 @@ class Watchdog:
         if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
-        if self._is_signalled or self._is_lease_ending or not is_reported:
+        if self._signals or self._is_lease_ending or not is_reported:
             self._channel.send(Message.NOT_STARTED)
             os._exit(1)
         program, *arguments = self._words
@@ -185,28 +226,71 @@ class Watchdog:
         if self._status is None and not self._is_aborted and (self._channel.is_closed or self._is_lease_ending):
             self._is_aborted = True
             self._terminate(group, self._expires_at)
-        has_children = True
-        try:
-            while (child := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
-                if child[0] == group and os.WIFSTOPPED(child[1]):
-                    self._channel.send(Message.SUSPENDED, os.WSTOPSIG(child[1]))
-                elif child[0] == group:
-                    self._status = os.waitstatus_to_exitcode(child[1])
-                    self._lingers_until = elapsed_s() + LINGER_S
-        except ChildProcessError:
-            has_children = False  # Orphans are adopted, so no stray is left either.
+        has_children = self._reap_children(group)  # Orphans are adopted, so without children no stray is left.
         if self._status is None:
             return False
-        if not signal_group(group, 0) and not (has_children and find_strays(group, os.getpid())):
+        if not signal_group(group, 0) and not (has_children and self._find_strays(group)):
             return True
         if elapsed_s() >= self._lingers_until or self._is_aborted or self._channel.is_closed or self._is_lease_ending:
             self._terminate(group, elapsed_s() + self._grace_s)
         return False
 
+    def _reap_children(self, group: int) -> bool:
+        """Collect the state changes of all children, and return whether any child is left."""
+        try:
+            while (child := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
+                pid, state = child
+                if pid != group:
+                    if pid == self._relay and not (os.WIFSTOPPED(state) or os.WIFCONTINUED(state)):
+                        self._relay = None
+                elif os.WIFSTOPPED(state):
+                    self._is_suspended = True
+                    self._channel.send(Message.SUSPENDED, os.WSTOPSIG(state))
+                else:
+                    self._resume_wrapper()
+                    if not os.WIFCONTINUED(state):
+                        self._record_exit(os.waitstatus_to_exitcode(state))
+        except ChildProcessError:
+            return False
+        return True
+
+    def _resume_wrapper(self) -> None:
+        """Continue a wrapper that may have stopped with the command, so that it renews or releases the lock."""
+        if self._is_suspended and not self._is_aborted and os.getppid() == self._wrapper:
+            signal_process(self._wrapper, signal.SIGCONT)
+        self._is_suspended = False
+
+    def _record_exit(self, status: int) -> None:
+        """Record the command's exit status, and decide which of its descendants must end, and when."""
+        self._status = status
+        self._end_relay()
+        # A shell that a signal has killed has not passed the signal on, so its job would not finish by itself.
+        self._lingers_until = elapsed_s() + (LINGER_S if status < 0 else max(LINGER_S, self._grace_s))
+        # Other signals, such as SIGHUP, may request a reload. They count only if the command has failed.
+        is_stopped = bool(self._signals if status else self._signals.intersection(STOP_SIGNALS))
+        if status >= 0 and not is_stopped and not self._is_aborted:
+            self._spares_daemons = True
+            self._channel.send(Message.SPARE_DAEMONS)
+
+    def _end_relay(self) -> None:
+        """Let the relay report its pending signals and exit. The wait is short, because the relay never blocks."""
+        if self._relay is not None:
+            signal_process(self._relay, signal.SIGALRM)
+            signal_process(self._relay, signal.SIGCONT)
+            state = os.waitpid(self._relay, os.WUNTRACED)[1]
+            if os.WIFEXITED(state) and os.WEXITSTATUS(state):
+                self._signals.add(signal.Signals(os.WEXITSTATUS(state)).name)
+            self._relay = None
+
+    def _find_strays(self, group: int) -> set[int]:
+        return find_strays(group, os.getpid(), spare_daemons=self._spares_daemons)
+
     def _terminate(self, group: int, kill_at: float) -> None:
         """Send SIGTERM unless it has been sent, and schedule SIGKILL. A renewal of the lease does not postpone it."""
+        if self._kill_at == math.inf and not self._is_aborted:
+            self._channel.send(Message.LEFTOVERS)
         if self._kill_at == math.inf and elapsed_s() < self._expires_at:
-            strays = find_strays(group, os.getpid())
+            strays = self._find_strays(group)
             for number in (signal.SIGTERM, signal.SIGCONT):  # A stopped process could not clean up.
                 signal_group(group, number)
                 for pid in strays:
@@ -257,6 +341,46 @@ def elapsed_s() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
+def _start_relay(channel: Channel, group: int, unused_descriptor: int) -> int:
+    """Fork the relay into ``group``, and return its id. After SIGALRM, it exits with the last reported signal."""
+    if pid := os.fork():
+        os.setpgid(pid, group)
+        return pid
+    reported, numbers = 0, (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGALRM)
+    try:
+        os.close(unused_descriptor)
+        _set_process_option(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        while True:  # Pending signals arrive in the order of their numbers, so SIGALRM is the last.
+            if sys.platform == "darwin":  # macOS does not report the sender.
+                number, is_from_terminal = signal.sigwait(numbers), read_foreground_group() == group
+            else:
+                received = signal.sigwaitinfo(numbers)
+                number, is_from_terminal = received.si_signo, received.si_pid == 0
+            if number == signal.SIGALRM:
+                break
+            if is_from_terminal:
+                reported = number
+                channel.send(Message.TERMINAL_SIGNAL, number)
+    finally:
+        os._exit(reported)
+
+
+def read_foreground_group() -> int | None:
+    """Return the foreground process group of this process's terminal, or None if it has no terminal."""
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123
+        return os.tcgetpgrp(terminal.fileno())
+    return None
+
+
+def pass_terminal(source: int, target: int) -> None:
+    """Make ``target`` the terminal's foreground process group, if ``source`` is the foreground group now."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])  # It would stop a caller in the background.
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123
+        if os.tcgetpgrp(terminal.fileno()) == source:
+            os.tcsetpgrp(terminal.fileno(), target)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
 def signal_group(group: int, number: int) -> bool:
     """Send a signal to a process group, or none if ``number`` is 0. Return whether the group has any process."""
     try:
@@ -277,40 +401,51 @@ def signal_process(pid: int, number: int) -> bool:
     return True
 
 
-def find_strays(group: int, ancestor: int, token: int | None = None) -> set[int]:
-    """Return the descendants of ``ancestor`` that are in this process's session but not in ``group``.
+def find_strays(group: int, ancestor: int, token: int | None = None, *, spare_daemons: bool) -> set[int]:
+    """Return the descendants of ``ancestor`` outside ``group``. ``spare_daemons`` omits those in other sessions.
 
     If ``ancestor`` may have unrelated descendants, pass the fencing token. The result is then limited to processes that
     have the token in their environment, and their descendants. It is empty without a ``/proc`` of this PID namespace.
     """
-    if f"\nNSpid:\t{os.getpid()}\n".encode() not in _read_proc("self", "status"):
+    if not has_own_proc():
         return set()
     children: dict[int, list[tuple[int, bool]]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208  (pathlib would enlarge the process)
-        if fields := _read_proc(name, "stat").rpartition(b") ")[2].split():
+        if fields := read_proc(name, "stat").rpartition(b") ")[2].split():
             parent, its_group, session = map(int, fields[1:4])
-            children.setdefault(parent, []).append((int(name), its_group != group and session == os.getsid(0)))
+            is_spared = spare_daemons and session != os.getsid(0)
+            children.setdefault(parent, []).append((int(name), its_group != group and not is_spared))
     marker = f"{TOKEN_VARIABLE}={token}".encode()
     strays, pending = set(), [(ancestor, token is None)]
     while pending:
         parent, is_parent_related = pending.pop()
         for pid, is_stray in children.pop(parent, []):
-            is_related = is_parent_related or marker in _read_proc(str(pid), "environ").split(b"\0")
+            is_related = is_parent_related or marker in read_proc(str(pid), "environ").split(b"\0")
             pending.append((pid, is_related))
             if is_related and is_stray:
                 strays.add(pid)
     return strays
 
 
-def kill_strays(group: int, ancestor: int, token: int | None = None) -> set[int]:
-    """Send SIGKILL to the result of ``find_strays``, and to strays that are forked meanwhile. Return their ids."""
-    killed: set[int] = set()
-    while new := {pid for pid in find_strays(group, ancestor, token) - killed if signal_process(pid, signal.SIGKILL)}:
-        killed |= new
-    return killed
+def kill_strays(group: int, ancestor: int, token: int | None = None, *, spare_daemons: bool) -> set[int]:
+    """Send SIGKILL to the result of ``find_strays``, and to strays that are forked meanwhile.
+
+    Return their ids, including those of processes that survive because they belong to another user.
+    """
+    found: set[int] = set()
+    while True:
+        new = find_strays(group, ancestor, token, spare_daemons=spare_daemons) - found
+        found |= new
+        if not [pid for pid in new if signal_process(pid, signal.SIGKILL)]:
+            return found
 
 
-def _read_proc(process: str, name: str) -> bytes:
+def has_own_proc() -> bool:
+    """Return whether Linux's ``/proc`` is mounted, and describes this process's PID namespace."""
+    return f"\nNSpid:\t{os.getpid()}\n".encode() in read_proc("self", "status")
+
+
+def read_proc(process: str, name: str) -> bytes:
     """Return the content of a process's file in ``/proc``, or no bytes if the file cannot be read."""
     with suppress(OSError), open(f"/proc/{process}/{name}", "rb") as file:  # noqa: PTH123
         return file.read()
@@ -339,5 +474,6 @@ def _set_process_option(option: int, value: int) -> None:
 
 if __name__ == "__main__":
     undo_locale_coercion()
-    Watchdog(Channel(socket.socket(fileno=int(sys.argv[1])))).run()
+    with socket.socket(fileno=int(sys.argv[1])) as wrapper_socket:
+        Watchdog(Channel(wrapper_socket)).run()
     os._exit(0)  # The wrapper releases the lock sooner if the interpreter skips its shutdown.

@@ -9,6 +9,7 @@ lock would use up the period. A waiting wrapper watches the lease, and leaves as
 
 import errno
 import os
+import shutil
 import signal
 import socket
 import sys
@@ -28,6 +29,7 @@ from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.process.lifecycle import notice
 from trioquorum.process.printable import printable
 from trioquorum.tools.lock.command import GuardedCommand, open_command
+from trioquorum.tools.lock.watchdog import JOB_CONTROL_SIGNALS
 
 NOT_ACQUIRED: Final = 75
 LOST: Final = 76
@@ -52,6 +54,7 @@ ANNOUNCE_AFTER_S: Final = 0.5
 HOLDER_CHARS_MAX: Final = 200
 
 _LEASE_ENDING: Final = "the session was not confirmed in time; no quorum was reachable, or this process was paused"
+_LEFTOVERS: Final = "processes that outlived the command were ended, so their work may be incomplete"
 
 
 class Job(NamedTuple):
@@ -70,7 +73,7 @@ class Outcome(NamedTuple):
     code: int
     reason: str = ""
     is_interrupted: bool = False
-    """True if the wrapper received SIGINT, and that signal ended the command or the wait."""
+    """True if SIGINT from the terminal or to the wrapper ended the command or the wait."""
 
 
 _ALREADY_STARTED: Final = Outcome(0)
@@ -104,13 +107,15 @@ class Wrapper:
         self._scope = trio.CancelScope()
         self._early_outcome: Outcome | None = None  # why the command is not started
         self._loss = ""
-        self._has_received_sigint = False
 
     def on_signal(self, number: int) -> None:
         """Forward a signal to the command, or end the wait for the lock. This runs in a signal handler."""
         self._command.forward_signal(number)
-        self._has_received_sigint |= number == signal.SIGINT
-        outcome = Outcome(SIGNALLED + number, is_interrupted=number == signal.SIGINT)
+        if (name := signal.Signals(number).name) in JOB_CONTROL_SIGNALS:
+            return
+        # The sender of another signal may have intended a reload, and would not expect the wrapper to exit.
+        reason = "" if name in ("SIGTERM", "SIGINT") else f"{name} ended the wait for {self._job.path}"
+        outcome = Outcome(SIGNALLED + number, reason, is_interrupted=number == signal.SIGINT)
         self._trio_token.run_sync_soon(self._stop_waiting, outcome)
 
     def _stop_waiting(self, outcome: Outcome) -> None:
@@ -197,7 +202,8 @@ class Wrapper:
         with suppress(RequestFailed, TimedOut):
             if (contenders := await lock.contenders()) and contenders[0].name != self._identifier:
                 holder = printable(contenders[0].name[:HOLDER_CHARS_MAX] or contenders[0])
-                notice(f"waiting for {printable(self._job.path)}, which is held by {holder}")
+                advice = "; --timeout limits this wait" if self._job.timeout_s is None else ""
+                notice(f"waiting for {printable(self._job.path)}, which is held by {holder}{advice}")
 
     # The period
 
@@ -239,13 +245,16 @@ class Wrapper:
         reason = self._loss or _LEASE_ENDING
         if not command.is_started:
             return self._early_outcome or Outcome(NOT_ACQUIRED, f"{path} was lost before the command started: {reason}")
+        if command.exec_errno == errno.ENOENT and shutil.which(program):
+            return Outcome(NOT_FOUND, f"{program} cannot be executed: its interpreter was not found; check its #! line")
         if command.exec_errno == errno.ENOENT:
             return Outcome(NOT_FOUND, f"command not found: {program}")
         if command.exec_errno is not None:
             return Outcome(NOT_EXECUTABLE, f"{program} cannot be executed: {os.strerror(command.exec_errno)}")
         if command.status is not None:
             code = command.status if command.status >= 0 else SIGNALLED - command.status
-            return Outcome(code, is_interrupted=self._has_received_sigint and command.status == -signal.SIGINT)
+            is_interrupted = command.has_received_sigint and command.status == -signal.SIGINT
+            return Outcome(code, _LEFTOVERS if command.has_leftovers else "", is_interrupted)
         if not command.is_finished and not self._loss:
             reason = "the watchdog process failed"
         return Outcome(LOST, f"{path} was lost, and the command was ended: {reason}")
@@ -263,7 +272,7 @@ def die_of_sigint() -> None:
 @contextmanager
 def _handling_signals(handle: Callable[[int], object]) -> Iterator[None]:
     """Pass the forwarded signals to ``handle``. A signal that is ignored, as under ``nohup``, stays ignored."""
-    numbers = [signal.Signals[name] for name in FORWARDED_SIGNALS]
+    numbers = [signal.Signals[name] for name in (*FORWARDED_SIGNALS, *JOB_CONTROL_SIGNALS)]
     before = {
         number: signal.signal(number, lambda number, _: handle(number))
         for number in numbers
