@@ -51,8 +51,8 @@ Folder = Annotated[Path | None, typer.Option(help="Where the servers keep their 
 def list_workloads() -> None:
     """List all suites and workloads."""
     for suite, workloads in suites().items():
-        rows = [reports.describe(name, workload) for name, workload in workloads.items()]
-        head = ["workload", "measure", "mix", "clients×depth", "peers", "goal ours ÷ Java (aim)"]
+        rows = [[name, str(workload.peers), workload.describe()] for name, workload in workloads.items()]
+        head = ["workload", "servers", "what it measures"]
         typer.echo(f"{suite}\n{reports.table(head, rows)}\n")
 
 

@@ -5,15 +5,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from bench.harness.results import FIGURES, Results, ratio_of_medians, ratios
-from bench.harness.workload import Goal, Workload
+from bench.harness.workload import Goal
 
 GENERATOR_BOUND: Final = 0.9
 """A star marks rates at which the generator took more than this share of a core: it may have been the limit."""
 OURS: Final = "trioquorum"
 JAVA: Final = "java"
 FLOOR: Final = "floor"
-PACED: Final = ("half", "shared")
-"""The measures that send requests on a fixed schedule."""
 
 
 def number(value: float) -> str:
@@ -114,13 +112,3 @@ def _median(results: Results, workload: str, contestant: str, figure: str) -> st
     shares = results.values(workload, contestant, "generator_share")
     limited = figure == "rate_per_s" and shares and statistics.median(shares) > GENERATOR_BOUND
     return number(value) + ("*" if limited else "")
-
-
-def describe(name: str, workload: Workload) -> list[str]:
-    """A row of the list of workloads."""
-    loads = workload.measure in ("load", *PACED)
-    shape = f"{workload.clients}×{workload.depth}" if loads else f"{workload.clients}"
-    mix = workload.label if loads else "–"
-    found = [("", workload.goals), (" of the floor", workload.floor_goals), (" itself", workload.own_goals)]
-    goal = ", ".join(f"{name}{of} {it.bound:g} ({it.aim:g})" for of, goals in found for name, it in goals.items())
-    return [name, workload.measure, mix, shape, str(workload.peers), goal or "–"]

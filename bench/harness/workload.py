@@ -77,12 +77,26 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """Whether the workload has any goal."""
         return bool(self.goals or self.floor_goals or self.own_goals)
 
-    @property
-    def label(self) -> str:
-        """The operation mix as text."""
-        if len(self.mix) == 1:
-            return next(iter(self.mix))
-        return " ".join(f"{name} {weight}" for name, weight in self.mix.items())
+    def describe(self) -> str:
+        """Return one line that says what the workload measures."""
+        shares = [f"{weight / sum(self.mix.values()):.0%} {name}" for name, weight in self.mix.items()]
+        mix = " and ".join(shares if len(shares) > 1 else self.mix)
+        clients = f"{self.clients} clients, {self.depth} in flight on each"
+        if self.clients == 1:
+            clients = f"one client, {self.depth} in flight"
+        descriptions = {
+            "load": f"throughput and latency of {mix}; {clients}",
+            "half": f"latency of {mix} at half of the server's own maximum rate",
+            "shared": f"latency of {mix} at half of the slowest server's maximum rate",
+            "start": "time from a cold start to the first write, and idle memory",
+            "failover": "time until writes resume after the leader is killed",
+            "join": f"time for an empty follower to copy {self.znodes:,} znodes",
+            "watches": f"time to notify {self.clients:,} clients that watch one znode",
+            "data": f"restart, snapshots and log replay with {self.znodes:,} znodes",
+            "waits": f"longest latency while servers with {self.znodes:,} znodes take snapshots and another joins",
+        }
+        network = f"; {self.round_trip_ms:g} ms round trip between servers" if self.round_trip_ms else ""
+        return descriptions[self.measure] + network
 
 
 def suites() -> dict[str, dict[str, Workload]]:

@@ -2,8 +2,12 @@
 
 import runpy
 import sys
+from typing import get_args
 
 import pytest
+
+from bench.__main__ import list_workloads
+from bench.harness.workload import Measure, Workload
 
 ALIASES = {
     "bench.publish": ("publish", "three-servers"),
@@ -25,3 +29,9 @@ def test_alias_passes_its_arguments_to_the_subcommand(module, monkeypatch, capsy
     assert exited.value.code == 0
     assert f"python -m bench {command}" in output
     assert own_word in output
+
+
+def test_list_describes_each_workload(capsys):
+    list_workloads()
+    assert "throughput and latency of 80% get and 20% set; 16 clients, 64 in flight on each" in capsys.readouterr().out
+    assert len({Workload(measure=measure).describe() for measure in get_args(Measure)}) == len(get_args(Measure))
