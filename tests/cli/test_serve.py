@@ -105,7 +105,7 @@ def test_second_signal_forces_exit(started: list[Process]) -> None:
         except subprocess.TimeoutExpired:
             continue
     out, err = process.communicate(timeout=10)
-    assert (process.returncode, out, err) == (1, "", "trioquorum: did not stop in time; exiting anyway\n")
+    assert (process.returncode, out, err) == (1, "", "trioquorum: received a second signal; exiting immediately\n")
 
 
 @pytest.mark.slow

@@ -194,11 +194,14 @@ async def run_until_signalled(
                 nursery.start_soon(meanwhile, name="background")
             number = await next_shutdown_signal(signals, terminal=terminal)
             nursery.start_soon(shut_down, number, name="shutdown")
-            with trio.move_on_after(stop_timeout_s):
+            with trio.move_on_after(stop_timeout_s) as timeout:
                 await next_shutdown_signal(signals, terminal=terminal)
             # The server is still running, or this task would have been cancelled. Exiting is safe: every acknowledged
             # write is on disk.
-            notice("did not stop in time; exiting anyway")
+            if timeout.cancelled_caught:
+                notice("did not stop in time; exiting anyway")
+            else:
+                notice("received a second signal; exiting immediately")
             if isinstance(sys.stderr, QueuedStream):
                 sys.stderr.queue.drain()
             os._exit(Exit.UNEXPECTED)
