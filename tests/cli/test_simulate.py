@@ -18,11 +18,13 @@ from tests.admin.page_client import WITHIN_S, controls, seen, snapshot_of, state
 from trioquorum.admin.controls import Kill, Pause, Restart
 from trioquorum.admin.feed import Snapshot, TaskInfo
 from trioquorum.cli import app
+from trioquorum.cli.simulate import _print_summary
 from trioquorum.client import Client, connect_tcp
 from trioquorum.errors import LinkClosed
 from trioquorum.invariants import InvariantViolation
+from trioquorum.simulator.campaign import Summary
 from trioquorum.simulator.live import WRITTEN
-from trioquorum.simulator.plan import Plan
+from trioquorum.simulator.plan import KINDS, Plan
 from trioquorum.simulator.workloads.register import Register
 from trioquorum.tools.monitor.admin_client import Credentials
 from trioquorum.tools.monitor.feed_reader import fetch_tasks, open_feed
@@ -44,7 +46,7 @@ def run(*words: str) -> tuple[int, str]:
 def test_single_seed_prints_summary() -> None:
     code, output = run("--seed", "3", *FAST)
     assert code == 0
-    assert "1 seeds from 3, commit " in output
+    assert "1 seed from 3, commit " in output
     assert ": 0 failed" in output
     assert "elections" in output
 
@@ -296,3 +298,13 @@ def test_conflicting_options_are_rejected(words: list[str], says: str) -> None:
     result = CliRunner().invoke(app, ["simulate", *words])
     assert result.exit_code == 2
     assert says in result.output
+
+
+def test_summary_explains_each_kind_of_fault(capsys):
+    summary = Summary()
+    summary.counts.update([*KINDS, "flush failed"])
+    _print_summary(summary, first=1)
+    output = capsys.readouterr().out
+    assert "1 × slow_way: Add latency from one peer to another" in output
+    assert "1 × flush failed\n" in output
+    assert [kind for kind in KINDS if f"× {kind}: " not in output] == []

@@ -261,7 +261,7 @@ async def test_torn_append_is_truncated_at_restart(tail: dict[str, float], autoj
         assert disk.logged_zxid() == log.last_zxid
     assert set(found) == {3, 4, 5, 6, 7}
     assert cut > 40
-    assert ("zeros behind a log" in counts) == ("zeros_rate" in tail)
+    assert ("zeros appended to a log" in counts) == ("zeros_rate" in tail)
     assert ("garbage in a torn record" in counts) == ("garbage_rate" in tail)
 
 
@@ -533,7 +533,7 @@ async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_
 def test_power_loss_on_faulty_disks_loses_no_acknowledged_write(seed: int) -> None:
     counts = seeded.run(seed, power_cuts, seed)
     assert counts["append torn"] > 0
-    assert counts["zeros behind a log"] > 0
+    assert counts["zeros appended to a log"] > 0
 
 
 async def power_cuts(seed: int) -> Counter[str]:

@@ -300,26 +300,34 @@ def _describe(plan: "Plan") -> str:
     ]
     for number, fault in enumerate(plan.faults):
         draws = f"a={fault.a} b={fault.b} size={fault.size}"
-        lines.append(f"strike {number}: {fault.kind} at {fault.at_s:g} s for {fault.lasts_s:g} s ({draws})")
+        lines.append(f"fault {number}: {fault.kind} at {fault.at_s:g} s for {fault.lasts_s:g} s ({draws})")
     return "\n".join(lines)
 
 
 def _print_summary(summary: "Summary", first: int) -> None:
     if summary.interrupted:
-        typer.echo(f"trioquorum: interrupted after {summary.seeds} seeds", err=True)
+        typer.echo(f"trioquorum: interrupted after {counted(summary.seeds, 'seed')}", err=True)
     if summary.interrupted and not summary.seeds:
         return
-    faults = ", ".join(f"{count} {kind}" for kind, count in sorted(summary.counts.items())) or "none"
+    faults = "".join(f"\n{count:8} × {_describe_fault(kind)}" for kind, count in sorted(summary.counts.items()))
     typer.echo(
-        f"{summary.seeds} seeds from {first}, {source()}: {len(summary.failures)} failed\n"
+        f"{counted(summary.seeds, 'seed')} from {first}, {source()}: {len(summary.failures)} failed\n"
         f"  virtual time {summary.virtual_s / 3600:.2f} h of ensembles in {summary.wall_s:.0f} s, "
         f"{counted(summary.elections, 'election')}, {counted(summary.transactions, 'transaction')}, "
         f"{counted(summary.calls, 'call')} of clients, "
         f"healed in {summary.healed_s_max:.1f} s at most\n"
-        f"  faults: {faults}"
+        f"  faults:{faults or ' none'}"
     )
     if len(summary.failures) > 1:
         typer.echo("  failing seeds: " + ", ".join(str(report.plan.seed) for report in summary.failures))
+
+
+def _describe_fault(kind: str) -> str:
+    """Add the summary of its injector to a name that ``--faults`` accepts. Other counters describe themselves."""
+    from trioquorum.simulator.faults import INJECTORS
+
+    doc = INJECTORS[kind].__doc__ if kind in INJECTORS else None
+    return f"{kind}: {doc.splitlines()[0]}" if doc else kind
 
 
 def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, traced: bool, drawn: bool) -> None:
@@ -339,7 +347,7 @@ def _explain(report: "Report", choice: "Choice", shrunk: "Shrunk | None", *, tra
         typer.echo("again:  " + _command(seed, choice))
     if drawn and shrunk is not None:
         typer.echo(
-            f"smaller, after {counted(shrunk.runs, 'run')}: {counted(len(shrunk.faults), 'strike')} left\n"
+            f"smaller, after {counted(shrunk.runs, 'run')}: {counted(len(shrunk.faults), 'fault')} left\n"
             "again:  " + _command(seed, choice, shrunk)
         )
 

@@ -200,7 +200,7 @@ async def crash_all(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def crash_at(nemesis: Nemesis, fault: Fault) -> None:
-    """Cut a peer's power at the instant at which it emits one of ``CRASH_POINTS``."""
+    """Cut a peer's power at the instant at which it reports a chosen step of the protocol."""
     point = chosen(CRASH_POINTS, fault.size)
     victim = nemesis.peer(fault.a) if fault.b < 0.5 else None
     hit: list[int] = []
