@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from tests.kit.launcher import Server, ServerGroup, free_ports, serve_command, wait_until
 from trioquorum.cli import app, quorum_wait, usage_advice
 from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.config import read_peers
 from trioquorum.config.server import quorum_config
 from trioquorum.errors import ConfigError
 from trioquorum.events import LinkDown, LinksSlow, LinkUp, StateChanged, VotersUnreached
@@ -140,6 +141,19 @@ async def test_peer_reports_the_missing_voters_only_while_it_lacks_a_quorum(auto
         assert await after(StateChanged(old="looking", new="following", reason=""), 200) == []
 
     await reporter.run_beside(scenario)
+
+
+async def test_peer_says_that_memory_addresses_need_one_process(autojump_clock, monkeypatch, tmp_path):
+    lines = []
+    monkeypatch.setattr(quorum_wait, "log_line", lambda _level, line, **_: lines.append(line))
+    (tmp_path / "memory.toml").write_text(peers_toml(PEERS).replace("tcp://", "memory://"))
+    reporter = quorum_wait.QuorumWaitReporter(1)
+    reporter.set_members(SimpleNamespace(committed=quorum_config(read_peers(tmp_path / "memory.toml"))))
+    reporter.read(StateChanged(old="starting", new="looking", reason=""))
+    await reporter.run_beside(lambda: trio.sleep(5))
+    (line,) = lines
+    assert "must share a process" in line
+    assert "start the missing peers" not in line
 
 
 def test_recovery_of_links_is_not_a_warning():

@@ -77,7 +77,10 @@ class QuorumWaitReporter:
         if not missing or config.contains_quorum(self._linked):
             return ""
         awaited = ", ".join(f"peer {sid} at {config.members[sid].election}" for sid in missing)
+        advice = "start the missing peers with the same list of servers, or check these addresses"
+        if any(str(config.members[sid].election).startswith("memory://") for sid in missing):
+            advice = "memory:// peers must share a process, but `serve` runs only one; use tcp:// or ws:// addresses"
         return (
             f"no quorum: {len(config.voters) - len(missing)} of {len(config.voters)} voters are connected; waiting for "
-            f"{awaited}; start the missing peers with the same list of servers, or check these addresses"
+            f"{awaited}; {advice}"
         )
