@@ -103,6 +103,10 @@ class CallRefused(ConnectFailed):
     """One end of a connection rejected the other as a peer (transports): log it for the operator."""
 
 
+LINK_TOKEN_REFUSED = "the token of --link-token-file is missing or wrong"
+"""Part of the message of a ``CallRefused`` if a WebSocket peer rejected the token, which no retry can fix."""
+
+
 class ConfigError(TrioquorumError):
     """The configuration is invalid; the message names the file, the key or line, and the fix."""
 

@@ -739,7 +739,8 @@ async def test_wrong_token_is_reported_on_both_ends(dialler: int) -> None:
     assert refused.reason.endswith("invalid or missing token")
     (denied,) = events[dialler]
     assert isinstance(denied, LinkDenied)
-    assert denied.reason.endswith("refused with status 401")
+    assert denied.reason.startswith("refused with status 401")
+    assert "--link-token-file" in denied.reason
 
 
 @pytest.mark.parametrize(

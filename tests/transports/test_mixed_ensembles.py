@@ -134,6 +134,24 @@ def test_peer_with_wrong_credentials_cannot_join(tmp_path: Path, scheme: str) ->
         assert ensemble.events(3, "link_up") == []
 
 
+@pytest.mark.long
+def test_log_status_and_backup_name_the_option_of_a_missing_token(tmp_path):
+    def run(*arguments):
+        command = [sys.executable, "-m", "trioquorum", *arguments, "--peers", ensemble.config]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=90)
+        return done.stdout + done.stderr
+
+    with Ensemble(tmp_path) as ensemble:
+        reached_by(ensemble, peer1="ws", peer2="ws", peer3="ws")
+        ensemble.start(1, 3, options=secrets(tmp_path)[:2])
+        ensemble.wait_serving()
+        ensemble.start(2)
+        denied, *_ = wait_until("peer 2 is refused", lambda: ensemble.events(2, "link_denied"))
+        assert "--link-token-file" in denied["reason"]
+        wait_until("status names the option", lambda: "--link-token-file" in run("status"))
+        assert "--link-token-file" in run("backup", tmp_path / "copy", "--patience", "3600")
+
+
 def test_unusable_certificate_files_are_reported(tmp_path: Path) -> None:
     authority = trustme.CA()
     certificate, key = tmp_path / "a.pem", tmp_path / "k.pem"

@@ -2,10 +2,13 @@
 
 import contextvars
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import Final
 
 import trio
 from trio_websocket import ConnectionRejected, WebSocketConnection
+
+from trioquorum.errors import LINK_TOKEN_REFUSED
 
 CLOSE_TIMEOUT_S: Final = 0.2  # timeout for the WebSocket closing handshake
 
@@ -124,5 +127,6 @@ def _first_line(errors: BaseExceptionGroup[Exception]) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, ConnectionRejected):
-        return f"refused with status {error.status_code}"
+        cause = f": {LINK_TOKEN_REFUSED}" if error.status_code == HTTPStatus.UNAUTHORIZED else ""
+        return f"refused with status {error.status_code}{cause}"
     return f"{type(error).__name__}: {error}".rstrip(": ")

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from trioquorum.errors import LINK_TOKEN_REFUSED
 from trioquorum.events import (
     ClientsRefused,
     DiskHasRoom,
@@ -43,7 +44,7 @@ class ActiveRefusals:
         self._clock = clock
         self._active: dict[type[Refusal], ActiveRefusal] = {}
         self._reported_at: dict[type[Refusal], float] = {}
-        self._certificate_problems: dict[int, ActiveRefusal] = {}
+        self._credential_problems: dict[int, ActiveRefusal] = {}
         self._serving = False
         self._refuses_read_only = False  # whether the active ``ClientsRefused`` is about the read-only mode
 
@@ -57,11 +58,11 @@ class ActiveRefusals:
             self._end(DiskNearlyFull, DiskIsFull)
         elif isinstance(event, MemoryAvailable):
             self._end(MemoryNearlyFull)
-        elif isinstance(event, LinkDenied) and "certificate" in event.reason:
-            reason, remedy = f"peer {event.peer}: {event.reason}", "run `trioquorum check` on both servers"
-            self._certificate_problems[event.peer] = ActiveRefusal("vote", "link_denied", reason, remedy)
+        elif isinstance(event, LinkDenied) and (remedy := _credential_remedy(event.reason)):
+            reason = f"peer {event.peer}: {event.reason}"
+            self._credential_problems[event.peer] = ActiveRefusal("vote", "link_denied", reason, remedy)
         elif isinstance(event, LinkUp):
-            self._certificate_problems.pop(event.peer, None)
+            self._credential_problems.pop(event.peer, None)
         elif isinstance(event, StateChanged) and event.new == "looking":
             self._serving = False
         elif isinstance(event, Established):
@@ -74,8 +75,8 @@ class ActiveRefusals:
         """Return the refusals that apply now, oldest first."""
         expired = self._clock() - CLIENT_REFUSAL_S
         self._end(*(kind for kind in self._active if kind.action == "admit" and self._reported_at[kind] < expired))
-        # A refused certificate explains a missing quorum. In a quorum, it is the other peer's problem.
-        return [*self._active.values(), *(() if self._serving else self._certificate_problems.values())]
+        # A refused certificate or token explains a missing quorum. In a quorum, it is the other peer's problem.
+        return [*self._active.values(), *(() if self._serving else self._credential_problems.values())]
 
     def lines(self) -> str:
         """Return the active refusals as lines for a four-letter word."""
@@ -111,6 +112,13 @@ class ActiveRefusal(msgspec.Struct, frozen=True):
     def labels(self) -> str:
         """Return the fields as Prometheus labels."""
         return ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in msgspec.structs.asdict(self).items())
+
+
+def _credential_remedy(reason: str) -> str:
+    """Return the remedy for a link that was denied because of a token or certificate, or else an empty string."""
+    if LINK_TOKEN_REFUSED in reason:
+        return "start both servers with the same token"
+    return "run `trioquorum check` on both servers" if "certificate" in reason else ""
 
 
 def parse_refusals(reply: str) -> list[ActiveRefusal]:

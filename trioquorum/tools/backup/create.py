@@ -17,7 +17,15 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import LinkSettings
 from trioquorum.embedding.addresses import uses_shared_ports
-from trioquorum.errors import ConfigError, ConnectFailed, CorruptSnapshot, LinkClosed, PeerProtocolError, StorageError
+from trioquorum.errors import (
+    LINK_TOKEN_REFUSED,
+    ConfigError,
+    ConnectFailed,
+    CorruptSnapshot,
+    LinkClosed,
+    PeerProtocolError,
+    StorageError,
+)
 from trioquorum.events import Events
 from trioquorum.offline.logs import unexpected_loss
 from trioquorum.peer.sasl import PeerAuthenticator
@@ -87,7 +95,7 @@ async def copy_tree(
 
     Retries for ``patience_s``, in case an election is in progress or the leader is at its learner limit. ``silence_s``
     is the read timeout. ``received`` reports progress in bytes. ``proofs`` holds the SASL credentials that the peers
-    require.
+    require. A refused link token is not retried.
 
     Raises:
         ConnectFailed: no leader provided a copy; the message gives the reason for each address.
@@ -102,7 +110,7 @@ async def copy_tree(
                 )
             except (LinkClosed, PeerProtocolError) as error:
                 reasons[address] = str(error)
-        if trio.current_time() >= give_up_at:
+        if trio.current_time() >= give_up_at or any(LINK_TOKEN_REFUSED in reason for reason in reasons.values()):
             failures = "; ".join(f"{at}: {reason.removeprefix(f'{at}: ')}" for at, reason in reasons.items())
             raise ConnectFailed(
                 f"cannot fetch a snapshot from a leader ({failures or 'no addresses to try'}); a backup needs the "
