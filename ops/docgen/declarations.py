@@ -20,7 +20,7 @@ import msgspec
 ROOT: Final = Path(__file__).parents[2]
 LITERAL_LENGTH_MAX: Final = 40
 """A default that names a constant is shown as the constant's value, unless that is longer."""
-WIRE_TYPES: Final = {"Int": "int", "Long": "int", "Text": "str"}
+WIRE_TYPES: Final = {"Int": "int", "Long": "int", "Text": "str | None"}
 """The Python types of the fields that records declare by their encoding."""
 
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
