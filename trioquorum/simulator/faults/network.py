@@ -29,6 +29,7 @@ def between_peers(
         if pair is not None:
             await inject(nemesis, fault, *map(nemesis.node, pair))
 
+    inject_between_peers.__doc__ = inject.__doc__  # The summary of a simulation prints it.
     return inject_between_peers
 
 
