@@ -23,6 +23,7 @@ def test_plain_port_is_reported_only_if_the_file_has_only_tls(tmp_path, schemes)
     config = ServerConfig(
         my_id=1,
         data_dir=tmp_path,
+        data_log_dir=tmp_path,
         peers=tuple(assign_ports(3, 2181)),
         client_addresses=tuple(Address(scheme, "127.0.0.1", port) for port, scheme in enumerate(schemes, 2281)),
         membership_source=MembershipSource(tmp_path / "peers.toml"),
