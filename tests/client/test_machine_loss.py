@@ -1,7 +1,7 @@
 """With default timeouts, a holder keeps its lock or leadership while a healthy quorum is reachable."""
 
 from contextlib import suppress
-from itertools import pairwise, product
+from itertools import combinations, pairwise, product
 
 import pytest
 import trio
@@ -136,15 +136,43 @@ async def test_client_connects_over_a_slow_link(servers, other, handshake_s):
             assert await client.exists("/")
 
 
-@freezable
-async def test_reconnect_over_a_link_that_is_known_to_be_slow_wastes_no_attempt():
-    async with open_machines() as it:
-        slow_down_clients(it, 2)
-        changes = []
-        async with it.ensemble.client(on_state=lambda _: changes.append(trio.current_time())):
-            changes.clear()
+async def seconds_to_reconnect(it, slow_down):
+    changes = []
+    async with it.ensemble.client(*it.followers, on_state=lambda _: changes.append(trio.current_time())):
+        changes.clear()
+        slow_down()
+        for _ in range(2):
             for peer in it.ensemble.peers:
                 it.network.break_links(CLIENT_NODE, node_name(peer))
             await trio.sleep(5)
-            lost_at, back_at = changes
-            assert back_at - lost_at < 2.1
+        return [back_at - lost_at for lost_at, back_at in zip(changes[::2], changes[1::2], strict=True)]
+
+
+@pytest.mark.parametrize("handshake_s", [0.7, 0.9, 1.2, 2.4])
+@pytest.mark.parametrize("voters", [3, 5])
+@freezable
+async def test_reconnect_over_a_link_that_has_become_slow_wastes_no_attempt(voters, handshake_s):
+    async with open_machines(voters) as it:
+        times = await seconds_to_reconnect(it, lambda: slow_down_clients(it, handshake_s))
+        assert times == pytest.approx([handshake_s] * 2, abs=0.05)
+
+
+@freezable
+async def test_distant_leader_costs_short_attempts_only_once():
+    def slow_down():
+        for one, other in combinations(it.ensemble.peers, 2):
+            it.network.delay(node_name(one), node_name(other), 0.6)
+
+    async with open_machines() as it:
+        assert await seconds_to_reconnect(it, slow_down) == pytest.approx([2.85, 1.2], abs=0.05)
+
+
+@pytest.mark.parametrize("phase_s", [0, 0.6, 1.2, 1.8])
+@freezable
+async def test_holder_on_a_slow_link_survives_the_loss_of_its_server(phase_s):
+    async with open_machines() as it, it.ensemble.client(*it.followers) as client, Lock(client, "/lock") as handle:
+        slow_down_clients(it, 2.4)
+        await trio.sleep(5 + phase_s)
+        it.fail(it.followers[0], "dead")
+        await trio.sleep(15)
+        assert not handle.lost

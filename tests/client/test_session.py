@@ -316,15 +316,16 @@ def test_connect_timeout_reports_last_error(backend: str) -> None:
 
 def test_handshake_timeout_triggers_failover(backend: str) -> None:
     async def serve(server: Server) -> None:
-        for _ in range(3):
-            await (await server.accept()).frame()
+        mute = await server.accept()
+        await mute.frame()
+        await server.accept()  # The probe gets no answer either, so the attempt is not shortened.
         conversation = await server.accept()
         await conversation.welcome()
         await conversation.close_session()
 
     async def use(server: Server) -> None:
         async with connect(server.dial, server.dial, session_timeout_ms=8_000):
-            assert [round(at - server.dialled[0], 2) for at in server.dialled] == [0, 0.8, 1.65, 5.65]
+            assert round(server.dialled[2] - server.dialled[0], 2) == 4
 
     play(backend, serve, use)
 
@@ -333,15 +334,15 @@ def test_connect_timeout_is_split_between_servers(backend: str) -> None:
     """This also holds when the session timeout is longer than the timeout for the first connection."""
 
     async def serve(server: Server) -> None:
-        for _ in range(3):  # The first attempt of each server is short.
-            await (await server.accept()).frame()
+        await (await server.accept()).frame()
+        await server.accept()  # an unanswered probe
         conversation = await server.accept()
         await conversation.welcome()
         await conversation.close_session()
 
     async def use(server: Server) -> None:
         async with connect(server.dial, server.dial, session_timeout_ms=60_000, connect_timeout_ms=10_000):
-            assert server.dialled[3] - server.dialled[2] == pytest.approx(5)
+            assert server.dialled[2] - server.dialled[0] == pytest.approx(5)
 
     play(backend, serve, use)
 

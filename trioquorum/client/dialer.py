@@ -13,14 +13,15 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream, SocketAttribute
 
-from trioquorum.client.attempts import AttemptTimeouts
+from trioquorum.client.attempts import PROBE_DELAY_S, AttemptTimeouts
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
 from trioquorum.client.dns_srv import SrvName
 from trioquorum.client.link import Link
-from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
+from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_responsive, is_writable
 from trioquorum.client.servers import Server
 from trioquorum.client.session_view import SessionView
+from trioquorum.client.tasks import background
 from trioquorum.errors import LinkClosed, first_cause, name_cause
 from trioquorum.runtime.direct_stream import DirectStream, direct_io
 
@@ -109,9 +110,10 @@ class Dialer:
                 if session.core.state.ended:
                     break
             began = anyio.current_time()
-            self.server = self.dials[self._next_index % len(self.dials)]
+            index = self._next_index % len(self.dials)
+            self.server = self.dials[index]
             self._next_index += 1
-            served = await self._connect_once(self.server)
+            served = await self._connect_with_witnesses(self.server, index)
             self._log_end(served)
             # A connection that is dropped immediately counts as a failure.
             lived = served and anyio.current_time() - began >= RECONNECT_DELAY_MS_MAX / 1000
@@ -130,14 +132,38 @@ class Dialer:
         to = " to " if isinstance(self.server, Server) else ": "
         LOGGER.log(level, "%s%s%s", "lost the connection" if served else "no connection", to, failure)
 
-    async def _connect_once(self, dial: Dial) -> bool:
+    async def _connect_with_witnesses(self, dial: Dial, index: int) -> bool:
+        """Run ``_connect_once``, and end a late attempt early if another server is responsive."""
+        began, served = anyio.current_time(), False
+
+        async def connect() -> None:
+            nonlocal served
+            served = await self._connect_once(dial, index)
+            tasks.cancel()
+
+        async def probe(witness: Dial) -> None:
+            await anyio.sleep(PROBE_DELAY_S)
+            attempt, probed_at = self.attempt, anyio.current_time()
+            # A completed handshake removes the deadline.
+            if attempt.deadline < math.inf and await is_responsive(witness) and attempt.deadline < math.inf:
+                limit_s = self.timeouts.limit_s(anyio.current_time() - probed_at)
+                attempt.deadline = min(attempt.deadline, began + limit_s)
+
+        if not (witnesses := self.timeouts.choose_witnesses(index, len(self.dials))):
+            return await self._connect_once(dial, index)
+        async with background() as tasks:
+            tasks.start_soon(connect)
+            for witness in witnesses:
+                tasks.start_soon(probe, self.dials[witness])
+        return served
+
+    async def _connect_once(self, dial: Dial, index: int) -> bool:
         """Run one connection until it ends; return whether the session was established on it."""
         await anyio.lowlevel.checkpoint()
         core, served, reached = self._session.core, False, False
-        began, index = anyio.current_time(), (self._next_index - 1) % len(self.dials)
+        began = anyio.current_time()
         try:
             try_s = min(core.timeout_ms / 1000 / len(self.dials), self.attempt_timeout_s)
-            try_s = min(try_s, self.timeouts.limit_s(index, len(self.dials)))
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
                 self.attempt = attempt
                 if self._last_failure == _NO_SERVER_TRIED:

@@ -148,8 +148,9 @@ class LeaseKeeper:
                 continue
             attempt, replies, was_connected = dialer.attempt, session.replies, session.core.state is State.CONNECTED
             timeout_s = STALL_FRACTION * lease.timeout_s
-            if is_retry:
-                timeout_s = max(RETRY_FRACTION * (lease.expires_at - now), dialer.timeouts.short_s)
+            if is_retry and was_connected:
+                expected_s = dialer.timeouts.limit_s(now - session.handshake_sent_at)
+                timeout_s = max(RETRY_FRACTION * (lease.expires_at - now), min(expected_s, 2 * timeout_s))
             try:
                 with anyio.move_on_after(timeout_s) as self._heartbeat:
                     await self._send_heartbeat(session.core)

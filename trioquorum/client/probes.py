@@ -65,6 +65,11 @@ async def is_writable(dial: Dial) -> bool:
     return await _send_word(dial, b"isro", b"rw") == b"rw"
 
 
+async def is_responsive(dial: Dial) -> bool:
+    """Return whether a server answers ``isro`` in time, even if it has no leader or does not allow that word."""
+    return bool(await _send_word(dial, b"isro", b"rw"))
+
+
 async def _send_word(dial: Dial, word: bytes, until: bytes) -> bytes:
     """Send a four-letter word; return the response up to ``until``, the end of the stream or the timeout."""
     response = b""
