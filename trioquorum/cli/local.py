@@ -67,7 +67,7 @@ def ensemble(
     log_level: Annotated[LogLevel, typer.Option(help="The peers' minimum log level.")] = LogLevel.INFO,
     transport: Annotated[
         LinkTransport | None,
-        typer.Option(help="Transport of the links between the peers: TCP or WebSocket [default: tcp]."),
+        typer.Option(help="Transport of the links between the peers: tcp, or ws for WebSocket [default: tcp]."),
     ] = None,
 ) -> None:
     """Run a local ensemble on loopback, one process per peer, until Ctrl-C.
