@@ -160,6 +160,14 @@ def soak(night: Night) -> Iterator[Step]:
         yield Step(module, command, realtime=True)
 
 
+def power(night: Night) -> Iterator[Step]:
+    """Power failures under real file systems. A slice runs one file system."""
+    systems = ("ext4", "ext4-writeback", "xfs", "btrfs")
+    for number in night.slices(len(systems)):
+        size = "--cuts 48 --seconds 120" if night.full else "--cuts 12 --seconds 30"
+        yield Step(systems[number - 1], f"python -m {INTEROP}.power_loss {systems[number - 1]} {size}", realtime=True)
+
+
 def ageing(night: Night) -> Iterator[Step]:
     """The ageing tests at full size. They run every night, whereas ``tests`` reaches each case once in a rotation."""
     command = f"{PYTEST} --nightly --randomly-seed={night.seed} tests/ageing"
@@ -191,6 +199,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "containers": containers,
     "copies": copies,
     "soak": soak,
+    "power": power,
     "ageing": ageing,
     "bench": bench,
     "zookeeper-3.10": zookeeper_3_10,
