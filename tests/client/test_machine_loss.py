@@ -167,12 +167,18 @@ async def test_distant_leader_costs_short_attempts_only_once():
         assert await seconds_to_reconnect(it, slow_down) == pytest.approx([2.85, 1.2], abs=0.05)
 
 
-@pytest.mark.parametrize("phase_s", [0, 0.6, 1.2, 1.8])
 @freezable
-async def test_holder_on_a_slow_link_survives_the_loss_of_its_server(phase_s):
-    async with open_machines() as it, it.ensemble.client(*it.followers) as client, Lock(client, "/lock") as handle:
+async def test_holders_on_a_slow_link_survive_the_loss_of_their_server():
+    async def hold(number):
+        await trio.sleep(RENEWAL_S * number / 12)
+        async with it.ensemble.client(*it.followers) as client, Lock(client, f"/{number}") as handle:
+            await trio.sleep(20)
+            assert not handle.lost
+
+    async with open_machines() as it, trio.open_nursery() as nursery:
+        for number in range(12):
+            nursery.start_soon(hold, number)
+        await trio.sleep(3)
         slow_down_clients(it, 2.4)
-        await trio.sleep(5 + phase_s)
+        await trio.sleep(5)
         it.fail(it.followers[0], "dead")
-        await trio.sleep(15)
-        assert not handle.lost
