@@ -515,6 +515,7 @@ def test_every_remedy_has_a_case():
     covered = {*REFUSED, *(case.remedy for case in WAITING.values())}
     with_own_test = {Remedy.CORRECT_DIRECTORIES, Remedy.SPECIFY_DATA_DIR, Remedy.COPY_MEMBERSHIP}
     with_own_test |= {Remedy.MOVE_LOGS, Remedy.SEPARATE_LOGS}
+    with_own_test |= {Remedy.TRUNCATE_TORN_FLUSH}  # tests/storage/test_torn_flush.py follows it.
     assert covered | with_own_test >= set(Remedy)
 
 
