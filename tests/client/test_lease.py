@@ -33,6 +33,14 @@ def test_the_lease_is_safe_behind_a_follower_that_reports_activity_only_in_pings
             assert lease.expires_at < refreshed_at + timeout_s
 
 
+@pytest.mark.parametrize(("lag_s", "ending"), [(0.004, "lost"), (0.1, "by up to 0.10 s"), (1, "paused or suspended")])
+def test_a_loss_mentions_the_event_loop_only_if_it_lagged(lag_s, ending):
+    lease = Lease(lambda: lag_s)
+    lease.on_connected(1, 10.0, 0.0, writable=True)
+    lease.on_timer(0.0)
+    assert lease.with_lag("lost").endswith(ending)
+
+
 def test_a_lost_hold_stays_lost_when_the_lease_is_renewed():
     now = 0.0
     lease = Lease(lambda: now)

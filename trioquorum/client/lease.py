@@ -47,6 +47,8 @@ SAMPLES_PER_TIMEOUT: Final = 32
 BUSY_LAG_FRACTION: Final = 0.025
 """Share of the session timeout from which the event loop's lag endangers heartbeats, which take several loop turns."""
 
+REPORTED_LAG_S_MIN: Final = 0.01
+
 SESSION_ENDED: Final = "the session has ended"
 
 
@@ -113,6 +115,8 @@ class Lease:
     def with_lag(self, reason: str) -> str:
         """Add the event loop's recent lag to the reason for a loss, so that a busy process is not blamed on servers."""
         lag_s = max(self._worst_lag[0], self.clock() - self._timer_due_at)
+        if lag_s < REPORTED_LAG_S_MIN:
+            return reason
         cause = ", so this process was busy, paused or suspended" if lag_s > BUSY_LAG_FRACTION * self.timeout_s else ""
         return f"{reason}; the client's event loop lagged by up to {lag_s:.2f} s{cause}"
 
