@@ -59,7 +59,7 @@ class Listeners:
     def __getattr__(self, name):
         return self
 
-    def __call__(self, *arguments):
+    def __call__(self, *arguments, **options):
         pass
 
 

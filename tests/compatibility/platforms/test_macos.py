@@ -69,7 +69,7 @@ def test_backups_are_flushed_with_f_fullfsync(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "fcntl", lambda fd, _: flushed.append(os.fstat(fd).st_ino))
     archive.write_durably(tmp_path / "manifest", b"x")
     archive.flush(tmp_path)
-    assert flushed == [(tmp_path / "manifest").stat().st_ino, tmp_path.stat().st_ino]
+    assert flushed[:3] == [each.stat().st_ino for each in (tmp_path / "manifest", tmp_path, tmp_path.parent)]
 
 
 TCP_CLOSE = 7

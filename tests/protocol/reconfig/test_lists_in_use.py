@@ -1,4 +1,4 @@
-"""A given-up list is adopted if the restored ensemble uses it, but not if only former servers do (§19)."""
+"""A given-up list is adopted only if the restored ensemble still uses it (quorum-protocol §19)."""
 
 import pytest
 import trio

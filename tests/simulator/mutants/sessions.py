@@ -57,7 +57,7 @@ def touches_of_learners_ignored(patch: pytest.MonkeyPatch) -> None:
     seeds=8,
 )
 def new_leader_knows_no_sessions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaderService, "start", lambda self: None)
+    patch.setattr(LeaderService, "start", lambda self, grace_ms=0: None)
 
 
 @mutant(
