@@ -348,7 +348,7 @@ class TxnLog:
         try:
             await self._read_records(reader)
         except CorruptLog as error:
-            damage = error
+            damage: CorruptLog | None = error
         else:
             damage = None
         if damage is not None:
