@@ -1,6 +1,7 @@
 """Ordinary mistakes on the command line name the next step, and so does a peer that cannot reach a quorum."""
 
 import shlex
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -150,7 +151,7 @@ async def test_peer_says_that_memory_addresses_need_one_process(autojump_clock, 
     reporter = quorum_wait.QuorumWaitReporter(1)
     reporter.set_members(SimpleNamespace(committed=quorum_config(read_peers(tmp_path / "memory.toml"))))
     reporter.read(StateChanged(old="starting", new="looking", reason=""))
-    await reporter.run_beside(lambda: trio.sleep(5))
+    await reporter.run_beside(partial(trio.sleep, 5))
     (line,) = lines
     assert "must share a process" in line
     assert "start the missing peers" not in line
