@@ -105,7 +105,8 @@ class Link(Protocol):
     """A bidirectional, ordered channel of whole frames.
 
     One task may send while another receives, but two tasks must not both send, or both receive, at the same time. A
-    cancelled ``send`` may break the link, but never delivers part of a frame. A cancelled ``receive`` loses nothing.
+    cancelled ``send`` that is still waiting delivers nothing of its frame, so it must break the link if a part has
+    been sent. A cancelled ``receive`` loses nothing.
 
     Either end may close the link at any time. ``send`` and ``receive`` then raise ``LinkClosed`` at both ends, also in
     tasks that are already waiting. The end that closes discards the frames that it has not read. The other end first

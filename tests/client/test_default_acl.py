@@ -102,7 +102,9 @@ def test_the_next_session_keeps_the_default(server, client, path):
     assert_protected(server, client, path)
 
 
-@pytest.mark.parametrize("acl", [[], PRIVATE[0], "sasl:billing:rwcda", [(31, "sasl", "billing")]])
+@pytest.mark.parametrize(
+    "acl", [[], PRIVATE[0], "sasl:billing:rwcda", [(31, "sasl", "billing")], [Acl("rwcda", "sasl", "billing")]]
+)
 def test_an_invalid_default_is_refused(acl, server):
     with pytest.raises(ConfigError, match="default_acl must be a list"):
         connect_tcp(server.hosts, default_acl=acl)

@@ -269,7 +269,10 @@ def connect_tcp(
 
 
 def _validate_default_acl(acl: object) -> tuple[Acl, ...]:
-    if not (isinstance(acl, Sequence) and acl and all(isinstance(each, Acl) for each in acl)):
+    def is_entry(each: object) -> bool:
+        return isinstance(each, Acl) and isinstance(each.perms, int)
+
+    if not (isinstance(acl, Sequence) and acl and all(map(is_entry, acl))):
         example = '[Acl(Perm.ALL, "auth", "")]'
         raise ConfigError(f"default_acl must be a list of at least one trioquorum.client.Acl, like {example}")
     return tuple(acl)

@@ -59,6 +59,7 @@ class Explained {
       el("div", { class: "row explanation" }, this.#picked, this.#moment),
     );
     this.#which.addEventListener("change", () => this.#choose(Number(this.#which.value)));
+    model.addEventListener("replay", () => this.#choose(null));
     this.#every.addEventListener("change", () => this.render());
     for (const place of [this.#drawing, this.#rounds]) {
       place.addEventListener("click", ({ target }) => this.#picks(target.closest("[data-step]")?.dataset.step ?? null));

@@ -110,6 +110,7 @@ function sparing(draw) {
 function again({ model, book, toast }, player, speed) {
   const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
   if (!election) return toast("There is no election in the recorded time.");
+  model.dispatchEvent(new Event("replay"));
   const { from_ms, to_ms, speed: times } = replayOf(election);
   speedIs(speed, times);
   player.stop();
