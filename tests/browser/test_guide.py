@@ -117,6 +117,10 @@ def test_election_and_synchronization(fresh):
         page.wait_for_selector(shown)
         assert page.evaluate(POSITIONS) == positions
 
+    rejoin = page.locator("#which").input_value()
+    page.locator("#replay").click()
+    expect(page.locator("#which")).not_to_have_value(rejoin)
+
 
 @pytest.mark.parametrize("screen", [LAPTOP, PHONE], ids=["laptop", "phone"])
 def test_picked_step_and_its_explanation_are_both_in_view(opened, screen):
