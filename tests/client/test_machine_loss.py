@@ -158,13 +158,23 @@ async def test_reconnect_over_a_link_that_has_become_slow_wastes_no_attempt(vote
 
 
 @freezable
-async def test_distant_leader_costs_short_attempts_only_once():
+async def test_distant_leader_wastes_no_attempt():
     def slow_down():
         for one, other in combinations(it.ensemble.peers, 2):
             it.network.delay(node_name(one), node_name(other), 0.6)
 
     async with open_machines() as it:
-        assert await seconds_to_reconnect(it, slow_down) == pytest.approx([2.85, 1.2], abs=0.05)
+        assert await seconds_to_reconnect(it, slow_down) == pytest.approx([1.2, 1.2], abs=0.05)
+
+
+@freezable
+async def test_client_reaches_a_distant_server_if_the_near_one_has_no_leader():
+    async with open_machines() as it:
+        it.fail(near := it.followers[0], "cut off")
+        await trio.sleep(15)
+        it.network.delay(CLIENT_NODE, node_name(it.leader), 0.5)
+        async with it.ensemble.client(it.leader, near) as client:
+            assert await client.exists("/")
 
 
 @freezable

@@ -1,50 +1,47 @@
-"""The timeout of one connection attempt: short for a server that may be dead, and long if servers are merely slow."""
+"""Ends a connection attempt early if its server is dead, but not if the server or the link is merely slow.
 
-from collections import Counter
+A dead machine does not refuse a connection, and a holder's lease runs out while the client waits. A short timeout would
+be simpler, but it wastes the progress of every attempt over a slow link, at an overloaded port, or behind a distant
+leader. So a late attempt stays open while the client probes the next servers, its *witnesses*. The attempt ends only if
+a witness answers, and its own server then fails to answer the same probe in a comparable time.
+"""
+
+import math
+from collections.abc import Sequence
 from typing import Final
 
+import anyio
+
+from trioquorum.client.probes import Dial, is_responsive
+
+PROBE_DELAY_S: Final = 0.5
 SHORT_ATTEMPT_S: Final = 0.8
 """With the timeout for closing a TLS stream, a dead server costs at most one second."""
 
-PROBE_DELAY_S: Final = 0.6
-PROBE_MARGIN: Final = 3
-"""An attempt gets at least this multiple of the time in which another server has answered a probe."""
+RESPONSE_MARGIN: Final = 3
+"""A server gets this multiple of a response time that the client has just measured."""
 
 SHORT_ATTEMPTS_IN_A_ROW: Final = 2
-HANDSHAKE_MARGIN: Final = 2
+"""The next attempt is not shortened, because the only server with a leader may be much slower than the witnesses."""
 
 
-class AttemptTimeouts:
-    """Shortens connection attempts, because a dead machine does not refuse them and a holder's lease is running.
+def choose_witnesses(dials: Sequence[Dial], index: int, timeouts: int) -> list[Dial]:
+    """Return enough servers after ``index`` to include a live one. ``timeouts`` counts that server's recent ones."""
+    if timeouts % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW:
+        return []
+    return [dials[(index + 1 + offset) % len(dials)] for offset in range(len(dials) // 2)]
 
-    A slow link or an overloaded port looks the same, and abandoning the attempt would waste its progress. So it is
-    shortened only if another server, a *witness*, answers a probe much faster.
 
-    A slow leader delays handshakes but not probes. So an attempt is not shortened once most servers have timed out,
-    and neither is every third attempt of a server. After a slow handshake, attempts get twice its duration.
+async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial) -> None:
+    """Time out ``attempt``, which began ``PROBE_DELAY_S`` ago, if ``witness`` answers a probe and ``server`` is silent.
+
+    An attempt without a deadline has completed its handshake, and is left alone.
     """
-
-    def __init__(self) -> None:
-        self._short_s = SHORT_ATTEMPT_S
-        self._timeouts: Counter[int] = Counter()  # since the last handshake, by position in the server list
-
-    def choose_witnesses(self, index: int, servers: int) -> list[int]:
-        """Return the servers to probe if an attempt of the one at ``index`` is late: enough to include a live one."""
-        most_are_slow = 2 * len(self._timeouts) > servers
-        is_long_turn = self._timeouts[index] % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW
-        if most_are_slow or is_long_turn:
-            return []
-        return [(index + 1 + offset) % servers for offset in range(servers // 2)]
-
-    def limit_s(self, answer_s: float) -> float:
-        """Return how long to wait for a healthy server, if a probe or a handshake has just taken ``answer_s``."""
-        return max(self._short_s, PROBE_MARGIN * answer_s)
-
-    def record_timeout(self, index: int) -> None:
-        """Record that an attempt of the server at ``index`` has timed out."""
-        self._timeouts[index] += 1
-
-    def record_handshake(self, duration_s: float) -> None:
-        """Record that an attempt has established the session after ``duration_s``."""
-        self._short_s = max(SHORT_ATTEMPT_S, HANDSHAKE_MARGIN * duration_s)
-        self._timeouts.clear()
+    began = anyio.current_time()
+    if attempt.deadline == math.inf or not await is_responsive(witness) or attempt.deadline == math.inf:
+        return
+    witness_s = anyio.current_time() - began
+    with anyio.move_on_after(max(SHORT_ATTEMPT_S - PROBE_DELAY_S - witness_s, RESPONSE_MARGIN * witness_s)) as probe:
+        await is_responsive(server, timeout_s=math.inf)
+    if probe.cancelled_caught and attempt.deadline < math.inf:
+        attempt.deadline = anyio.current_time()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import ssl
+from collections import Counter
 from collections.abc import Sequence
 from operator import itemgetter
 from typing import Final
@@ -13,12 +14,12 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream, SocketAttribute
 
-from trioquorum.client.attempts import PROBE_DELAY_S, AttemptTimeouts
+from trioquorum.client.attempts import PROBE_DELAY_S, choose_witnesses, end_if_dead
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
 from trioquorum.client.dns_srv import SrvName
 from trioquorum.client.link import Link
-from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_responsive, is_writable
+from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
 from trioquorum.client.servers import Server
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import background
@@ -55,7 +56,7 @@ class Dialer:
         """Timeout per server for the first connection, so that all are tried within the connect timeout."""
         self.attempt_timeout_s = math.inf
         """Timeout per server for every connection, for a holder that must reconnect well before its lease ends."""
-        self.timeouts = AttemptTimeouts()
+        self._timeouts: Counter[int] = Counter()  # since the last handshake, by index in ``dials``
         self._session = session
         self._reconnect_delay_ms_max = reconnect_delay_ms_max
         self._next_index = 0
@@ -133,8 +134,8 @@ class Dialer:
         LOGGER.log(level, "%s%s%s", "lost the connection" if served else "no connection", to, failure)
 
     async def _connect_with_witnesses(self, dial: Dial, index: int) -> bool:
-        """Run ``_connect_once``, and end a late attempt early if another server is responsive."""
-        began, served = anyio.current_time(), False
+        """Run ``_connect_once``, and end a late attempt early if its server is dead (``attempts.py``)."""
+        served = False
 
         async def connect() -> None:
             nonlocal served
@@ -143,25 +144,20 @@ class Dialer:
 
         async def probe(witness: Dial) -> None:
             await anyio.sleep(PROBE_DELAY_S)
-            attempt, probed_at = self.attempt, anyio.current_time()
-            # A completed handshake removes the deadline.
-            if attempt.deadline < math.inf and await is_responsive(witness) and attempt.deadline < math.inf:
-                limit_s = self.timeouts.limit_s(anyio.current_time() - probed_at)
-                attempt.deadline = min(attempt.deadline, began + limit_s)
+            await end_if_dead(self.attempt, dial, witness)
 
-        if not (witnesses := self.timeouts.choose_witnesses(index, len(self.dials))):
+        if not (witnesses := choose_witnesses(self.dials, index, self._timeouts[index])):
             return await self._connect_once(dial, index)
         async with background() as tasks:
             tasks.start_soon(connect)
             for witness in witnesses:
-                tasks.start_soon(probe, self.dials[witness])
+                tasks.start_soon(probe, witness)
         return served
 
     async def _connect_once(self, dial: Dial, index: int) -> bool:
         """Run one connection until it ends; return whether the session was established on it."""
         await anyio.lowlevel.checkpoint()
         core, served, reached = self._session.core, False, False
-        began = anyio.current_time()
         try:
             try_s = min(core.timeout_ms / 1000 / len(self.dials), self.attempt_timeout_s)
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
@@ -175,7 +171,6 @@ class Dialer:
                         with direct_io(stream) as direct:
                             link = await self._handshake(direct)
                             if served := core.state.connected:
-                                self.timeouts.record_handshake(anyio.current_time() - began)
                                 await self._serve(link)
                     finally:
                         if served:
@@ -185,7 +180,7 @@ class Dialer:
                                 effect.reason = self.failure
                             self._session.perform(effect)
             if attempt.cancelled_caught and anyio.current_time() >= attempt.deadline:
-                self.timeouts.record_timeout(index)
+                self._timeouts[index] += 1
                 self.record_failure("timed out waiting for a response")
         except LINK_ERRORS as error:
             refused = reached and not served
@@ -204,6 +199,7 @@ class Dialer:
 
     async def _serve(self, link: Link) -> None:
         self._warned.clear()
+        self._timeouts.clear()
         self._data_loss.clear()
         if self._session.core.state is State.CONNECTED_READ_ONLY:
             await link.serve(self.record_failure, self._probe_writable_servers)

@@ -9,6 +9,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
+from trioquorum.client.attempts import RESPONSE_MARGIN, SHORT_ATTEMPT_S
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Core, Request, State
 from trioquorum.client.dialer import Dialer
@@ -149,7 +150,7 @@ class LeaseKeeper:
             attempt, replies, was_connected = dialer.attempt, session.replies, session.core.state is State.CONNECTED
             timeout_s = STALL_FRACTION * lease.timeout_s
             if is_retry and was_connected:
-                expected_s = dialer.timeouts.limit_s(now - session.handshake_sent_at)
+                expected_s = max(SHORT_ATTEMPT_S, RESPONSE_MARGIN * (now - session.handshake_sent_at))
                 timeout_s = max(RETRY_FRACTION * (lease.expires_at - now), min(expected_s, 2 * timeout_s))
             try:
                 with anyio.move_on_after(timeout_s) as self._heartbeat:

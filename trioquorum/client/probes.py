@@ -65,15 +65,15 @@ async def is_writable(dial: Dial) -> bool:
     return await _send_word(dial, b"isro", b"rw") == b"rw"
 
 
-async def is_responsive(dial: Dial) -> bool:
+async def is_responsive(dial: Dial, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bool:
     """Return whether a server answers ``isro`` in time, even if it has no leader or does not allow that word."""
-    return bool(await _send_word(dial, b"isro", b"rw"))
+    return bool(await _send_word(dial, b"isro", b"rw", timeout_s))
 
 
-async def _send_word(dial: Dial, word: bytes, until: bytes) -> bytes:
+async def _send_word(dial: Dial, word: bytes, until: bytes, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bytes:
     """Send a four-letter word; return the response up to ``until``, the end of the stream or the timeout."""
     response = b""
-    with anyio.move_on_after(PROBE_TIMEOUT_MS / 1000), suppress(*LINK_ERRORS):
+    with anyio.move_on_after(timeout_s), suppress(*LINK_ERRORS):
         async with closing(await dial()) as stream:
             await stream.send(word)
             while until not in response and len(response) < PROBE_BYTES_MAX:
