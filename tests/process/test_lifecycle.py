@@ -28,6 +28,7 @@ from trioquorum.process.lifecycle import Exit, explain
         (StorageError("data is locked by process 7"), 3, "data is locked by process 7"),
         (CorruptLog("log.1: bad checksum"), 10, "log.1: bad checksum"),
         (DiskFailed("log.1: no space left"), 10, "log.1: no space left"),
+        (OSError(errno.ENOSPC, "No space left"), 3, "No space left; free some space or choose a different location"),
         (
             OSError(errno.EADDRINUSE, "Address already in use", "tcp://127.0.0.1:2181"),
             14,

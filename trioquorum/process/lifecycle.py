@@ -73,6 +73,8 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
             return Exit.PORT, _port(error)
         case OSError() if error.filename is not None:
             return Exit.DATA_DIR, f"{_text(error.filename)}: {error.strerror}; fix that or choose a different location"
+        case OSError() if error.errno == errno.ENOSPC:
+            return Exit.DATA_DIR, f"{error.strerror}; free some space or choose a different location"
     return Exit.UNEXPECTED, f"stopped by an unexpected {type(error).__name__}: {_line(error)}"
 
 
