@@ -220,8 +220,7 @@ def connect_tcp(
 
     When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session, and
     ``on_state`` receives EXPIRED and then CONNECTED. Credentials, caches and persistent watches carry over.
-
-    After a session expires, the client starts no new one if your program has created ephemeral znodes without a recipe.
+    However, the client starts no new session if your program has created ephemeral znodes without a recipe.
     Calls raise ``SessionExpiredError`` instead, so that you notice the loss of those znodes. ``renew`` overrides this.
 
     Args:
@@ -241,16 +240,12 @@ def connect_tcp(
         renew: True always starts a new session when the session expires, and False never does. See above for None.
         wait: With False, the block starts at once and the client connects in the background.
         request_bytes_max: The largest request that the servers accept (their ``jute.maxbuffer``).
-        default_acl: The ACL of every znode that a call or recipe creates without an ``acl`` of its own, including
-            parents. Existing znodes keep theirs. By default, everyone may do everything.
+        default_acl: Replaces ``OPEN_ACL`` for the znodes, and their parents, that are created without an ``acl``.
 
     Raises:
-        ConfigError: ``hosts`` is not a valid connect string, ``tls`` is not an SSL context, or ``default_acl`` is not
-            a list of ``Acl`` entries.
+        ConfigError: ``hosts``, ``tls`` or ``default_acl`` is invalid.
         ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
-    if tls and not hasattr(tls, "wrap_bio"):  # Not isinstance: libraries such as truststore replace the class.
-        raise ConfigError(f"tls must be an ssl.SSLContext, like ssl.create_default_context(), not {type(tls).__name__}")
     dials, chroot = parse_connect_string(hosts, tls)
     return connect(
         *dials,

@@ -73,8 +73,10 @@ def parse_connect_string(hosts: str, tls: ssl.SSLContext | None) -> tuple[Sequen
     """Parse a connect string of either form into what a session connects to, in random order, and the chroot.
 
     Raises:
-        ConfigError: the connect string is invalid.
+        ConfigError: the connect string is invalid, or ``tls`` is not an SSL context.
     """
+    if tls and not hasattr(tls, "wrap_bio"):  # Not isinstance: libraries such as truststore replace the class.
+        raise ConfigError(f"tls must be an ssl.SSLContext, like ssl.create_default_context(), not {type(tls).__name__}")
     if not isinstance(hosts, str):
         raise ConfigError(f"hosts must be one string, like '10.0.0.1:2181,10.0.0.2:2181', not {type(hosts).__name__}")
     if hosts.startswith(PREFIX):
