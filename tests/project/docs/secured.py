@@ -59,7 +59,7 @@ COMMANDS = [
     ("members", SESSION, "10.0.0.3:2281"),
     ("history /vault", HISTORY, "old-secret"),
     ("prompt <<< 'get /vault'", SESSION, "new-secret"),
-    ("lock /vault/lock -- echo locked", SESSION, "locked"),
+    ("lock /vault-lock -- echo locked", SESSION, "locked"),
     ("export /vault/secret-child child.json", SESSION, ""),
     ("import child.json --to /imported", SESSION, ""),
     ("create /created", SESSION, "/created"),
@@ -190,6 +190,8 @@ def use_commands(servers, zxids, rotation):
     """Run every command with the right credentials, and before that with the fault that ``rotation`` selects."""
     listed = {line.split()[0] for line, _, _ in COMMANDS} | NOT_RUN.keys()
     assert listed == set(get_command(app).commands), "add the new command to COMMANDS"
+    # A container would be deleted a minute later, which could look like a write of a refused command.
+    servers[0].run(f"trioquorum create /vault-lock {SUPERUSER}")
     machine, logged_at_start = servers[0], count_logged_paths(servers)
     problems = []
     for position, (template, credentials, shown) in enumerate(COMMANDS):
