@@ -326,7 +326,7 @@ def require_password(reader):
     reader.run_program("private_queue")
     as_admin = "--tls-authority ca.pem --auth-file admin.login"
     assert reader.servers[0].run(f"trioquorum acl /invoices/entries {as_admin}").split() == ["sasl:billing:rwcda"]
-    reader.servers[0].run(f"trioquorum delete /invoices --recursive --yes {as_admin}")
+    reader.servers[0].run(f"trioquorum delete /invoices --recursive {as_admin}")
     reader.replay("trioquorum acl / ")
     use_restricted_znode(reader.servers[0])
     assert reader.run_program("login_client") == "b'world'\n"
