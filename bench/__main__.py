@@ -2,6 +2,7 @@
 
 import importlib
 import resource
+import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -18,12 +19,18 @@ from bench.harness import generate, machine, report as reports
 from bench.harness.results import Lines, Results
 from bench.harness.warm_up import LIMIT_S, LimitOption
 from bench.harness.workload import Workload, chosen, suites
-from bench.scenarios import distance as distances, history as searched, idle as idle_cost, memory as used_memory
+from bench.scenarios import (
+    distance as distances,
+    history as searched,
+    idle as idle_cost,
+    memory as used_memory,
+    silent_failover as frozen,
+)
 from bench.scenarios.contest import Contest, Contestants, left_out
 from bench.scenarios.instructions.command import instructions
 from bench.scenarios.production.command import production
 from bench.scenarios.profiling import profile as profiling
-from bench.servers import comparators, java
+from bench.servers import comparators, etcd, java
 from bench.servers.base import Servers, Trioquorum, ZooKeepers, trioquorum_of
 
 DEFAULT = ("throughput",)
@@ -44,6 +51,9 @@ Names = Annotated[
 Rounds = Annotated[int, typer.Option(min=1, help="Rounds; in each, all are measured, every second one backwards.")]
 Seconds = Annotated[float | None, typer.Option(min=0.1, help="Measured seconds of each load [default: its own].")]
 Output = Annotated[Path | None, typer.Option(help="Append JSON lines here [default: standard output].")]
+Plain = Annotated[
+    Path | None, typer.Option(exists=True, file_okay=False, help="Also measure the plain build in this checkout.")
+]
 Folder = Annotated[Path | None, typer.Option(help="Where the servers keep their data [default: the system's].")]
 
 
@@ -80,9 +90,7 @@ def compare(
     seconds: Seconds = None,
     warm_up_s: LimitOption = LIMIT_S,
     out: Output = None,
-    plain: Annotated[
-        Path | None, typer.Option(exists=True, file_okay=False, help="Also measure the plain build in this checkout.")
-    ] = None,
+    plain: Plain = None,
     folder: Folder = None,
 ) -> None:
     """Measure this server and others in turn."""
@@ -173,6 +181,24 @@ def idle(
     with _scratch(folder) as scratch:
         samples = idle_cost.run(idle_cost.installed(), rounds, seconds, warm_up_s, scratch)
     Lines(None).add_samples("idle", samples)
+    typer.echo(idle_cost.summary(samples))
+
+
+@app.command()
+def silent_failover(
+    rounds: Rounds = 3, warm_up_s: LimitOption = LIMIT_S, plain: Plain = None, folder: Folder = None
+) -> None:
+    """Freeze the leader, and measure the pause of writes and the lost locks, next to ZooKeeper and etcd."""
+    kinds: list[type[Servers]] = [*_with_java()]
+    if plain is not None:
+        kinds.append(trioquorum_of("plain build", plain.resolve()))
+    if shutil.which("etcd") and shutil.which("etcdctl"):
+        kinds.append(etcd.Etcd)
+    else:
+        typer.echo("no etcd or etcdctl on PATH: that comparison is skipped", err=True)
+    with _scratch(folder) as scratch:
+        samples = frozen.run(kinds, rounds, warm_up_s, scratch)
+    Lines(None).add_samples("silent-failover", samples)
     typer.echo(idle_cost.summary(samples))
 
 

@@ -223,7 +223,7 @@ def _cold_start_s(system: Servers) -> float:
 
 def summary(samples: Samples) -> str:
     """Return a table of medians and ranges, with trioquorum's ratio to ZooKeeper."""
-    names = list(samples[START])
+    names = list(dict.fromkeys(name for by_system in samples.values() for name in by_system))
     rows = []
     for figure, by_system in samples.items():
         medians = {name: statistics.median(values) for name, values in by_system.items()}

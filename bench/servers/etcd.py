@@ -84,9 +84,9 @@ class Etcd(Servers):
     def fsyncs(self, i: int) -> int:
         return int(dict(self._metrics(i)).get("etcd_disk_wal_fsync_duration_seconds_count", 0))
 
-    def try_write(self, i: int) -> bool:
+    def try_write(self, i: int, timeout_s: float = _TIMEOUT_S) -> bool:
         """Send one put to peer ``i``, and return whether it was acknowledged."""
-        return b'"revision"' in self._ask(i, "v3/kv/put", b'{"key": "YQ==", "value": "YQ=="}')
+        return b'"revision"' in self._ask(i, "v3/kv/put", b'{"key": "YQ==", "value": "YQ=="}', timeout_s)
 
     def _metrics(self, i: int) -> Iterator[tuple[str, float]]:
         """Yield the metrics of peer ``i`` that have no labels; none if it does not respond."""
@@ -95,10 +95,10 @@ class Etcd(Servers):
                 name, _, value = line.partition(" ")
                 yield name, float(value)
 
-    def _ask(self, i: int, what: str, body: bytes | None = None) -> bytes:
+    def _ask(self, i: int, what: str, body: bytes | None = None, timeout_s: float = _TIMEOUT_S) -> bytes:
         """Return the response of peer ``i`` to a GET, or to a POST of ``body``; empty if the request fails."""
         try:
-            with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", body, timeout=_TIMEOUT_S) as answer:
+            with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", body, timeout=timeout_s) as answer:
                 found: bytes = answer.read()
                 return found
         except (OSError, HTTPException):
