@@ -192,3 +192,42 @@ async def test_holders_on_a_slow_link_survive_the_loss_of_their_server():
         slow_down_clients(it, 2.4)
         await trio.sleep(5)
         it.fail(it.followers[0], "dead")
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "fault"),
+    sample(
+        [(1.0, "dead follower"), (1.2, "none"), (1.2, "broken connections"), (1.2, "dead follower")], quick=1, long=3
+    ),
+)
+@freezable
+async def test_holders_wait_for_a_leader_whose_renewals_are_known_to_be_slow(round_trip_s, fault):
+    """A leader answers a handshake alone, so its fast handshake says nothing about the time that a renewal needs."""
+    handles = []
+
+    async def hold(servers, age):
+        await trio.sleep(RENEWAL_S * age)
+        async with it.ensemble.client(*servers) as client:
+            with suppress(TrioquorumError):
+                async with Lock(client, f"/{servers}-{age}") as handle:
+                    handles.append(handle)
+                    await trio.sleep_forever()
+
+    holders = list(product(rotations((1, 2, 3)), (0.1, 0.35, 0.6, 0.85)))
+    async with open_machines() as it, trio.open_nursery() as nursery:
+        for holder in holders:
+            nursery.start_soon(hold, *holder)
+        await trio.sleep(4)
+        for share in (0.5, 1):
+            for one, other in combinations(it.ensemble.peers, 2):
+                it.network.delay(node_name(one), node_name(other), share * round_trip_s / 2)
+            await trio.sleep(12 * share)
+        if fault == "dead follower":
+            it.fail(it.followers[0], "dead")
+        elif fault == "broken connections":
+            for peer in it.ensemble.peers:
+                it.network.break_links(CLIENT_NODE, node_name(peer))
+        await trio.sleep(20)
+        assert [handle.lost for handle in handles] == [False] * len(holders)
+        it.repair()
+        nursery.cancel_scope.cancel()

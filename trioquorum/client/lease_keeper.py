@@ -141,6 +141,7 @@ class LeaseKeeper:
     async def renew(self, dialer: Dialer) -> None:
         """Send heartbeats through the quorum while something is held, and leave a server that does not answer them."""
         session, lease, is_retry = self._session, self._lease, False
+        heartbeat_s = 0.0  # the duration of the last confirmed heartbeat
         while True:
             await self._wait_until_needed()
             due = lease.heartbeat_due_at
@@ -150,11 +151,13 @@ class LeaseKeeper:
             attempt, replies, was_connected = dialer.attempt, session.replies, session.core.state is State.CONNECTED
             timeout_s = STALL_FRACTION * lease.timeout_s
             if is_retry and was_connected:
-                expected_s = max(SHORT_ATTEMPT_S, RESPONSE_MARGIN * (now - session.handshake_sent_at))
+                # A leader answers a handshake without its quorum, so a fast handshake does not prove fast links.
+                expected_s = max(SHORT_ATTEMPT_S, RESPONSE_MARGIN * max(now - session.handshake_sent_at, heartbeat_s))
                 timeout_s = max(RETRY_FRACTION * (lease.expires_at - now), min(expected_s, 2 * timeout_s))
             try:
                 with anyio.move_on_after(timeout_s) as self._heartbeat:
-                    await self._send_heartbeat(session.core)
+                    if await self._send_heartbeat(session.core):
+                        heartbeat_s = self._clock.now() - now
             except RequestFailed as error:
                 LOGGER.warning("cannot renew the lease of session %#x: %s", session.core.session, error)
                 await self._sleep_until(self._clock.now() + WRITE_FRACTION * lease.timeout_s)
