@@ -53,7 +53,6 @@ def test_proposals_votes_and_learners_are_ranked_alike(held, seen):
         (PeerState.LEADING, None, {"led_epoch": 7}),
         (PeerState.FOLLOWING, None, {}),
         (PeerState.LEADING, Connectivity((), 1, 0, False, False), {"led_epoch": 7}),
-        (PeerState.LOOKING, Connectivity((), 1, 0, False, False), {"is_incomplete": True}),
         (PeerState.LOOKING, Connectivity((), 0, 0, False, False), {}),
         (PeerState.LOOKING, Connectivity((), 1, 1, False, False, restored=True), {"restored": True}),
     ],

@@ -90,8 +90,7 @@ class ReportLooking(msgspec.Struct, frozen=True):
 class NewerConfigSeen(msgspec.Struct, frozen=True):
     """Report that a peer has a newer configuration than the one committed at this peer.
 
-    ``led_epoch`` is the sender's epoch if it leads, and otherwise 0. ``restored`` is from its ``Connectivity``, and
-    ``is_incomplete`` means that it is LOOKING after it has lost its data or set it aside (§21.1).
+    ``led_epoch`` is the sender's epoch if it leads, and otherwise 0. ``restored`` is from its ``Connectivity``.
     """
 
     sid: int
@@ -99,7 +98,6 @@ class NewerConfigSeen(msgspec.Struct, frozen=True):
     text: str
     led_epoch: int = 0
     restored: bool = False
-    is_incomplete: bool = False
 
 
 class ServerListSeen(msgspec.Struct, frozen=True):

@@ -7,6 +7,7 @@ from msgspec import structs
 from tests.protocol.reconfig.fleet import open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
+from trioquorum.events import LinkRefused
 from trioquorum.storage.memory_disk import MemoryDisk
 
 pytestmark = pytest.mark.slow
@@ -65,22 +66,41 @@ async def test_restored_server_whose_file_has_removed_members_joins(is_dynamic, 
         await fleet.check()
 
 
-@pytest.mark.parametrize("difference", ["client address", "fewer servers"])
-async def test_recovered_server_adopts_the_list_of_the_resynced_ones(difference, autojump_clock):
+async def recover_first_and_resync_others(fleet):
+    await fleet.stop()
+    for sid in fleet.members:
+        machine = fleet.machine(sid)
+        machine.disk = MemoryDisk(await (recovered if sid == 1 else resynced)(files_of(machine)))
+
+
+async def test_recovered_server_adopts_the_list_of_the_resynced_ones(autojump_clock):
     async with open_fleet() as fleet:
         *others, last = await grow_to_five(fleet)
-        await fleet.stop()
-        for sid in fleet.members:
-            machine = fleet.machine(sid)
-            machine.disk = MemoryDisk(await (recovered if sid == 1 else resynced)(files_of(machine)))
+        await recover_first_and_resync_others(fleet)
         respelled = structs.replace(last, client=structs.replace(last.client, host="0.0.0.0"))
-        fleet.distribute(1, listed=[*others, respelled] if difference == "client address" else others[:3])
+        fleet.distribute(1, listed=[*others, respelled])
         await fleet.start()
         await fleet.check()
 
 
+async def test_recovered_server_whose_file_lacks_members_names_a_remedy_that_works(autojump_clock):
+    """This cannot be told from a restore onto fewer servers, one of which is resynced."""
+    async with open_fleet() as fleet:
+        entries = await grow_to_five(fleet)
+        await recover_first_and_resync_others(fleet)
+        fleet.distribute(1, listed=entries[:3])
+        await fleet.start()
+        await trio.sleep(120)
+        refusals = [it.event.reason for it in fleet.ensemble.trace if isinstance(it.event, LinkRefused)]
+        assert any("list them in this server's file" in reason for reason in refusals)
+        await fleet.stop(1)
+        fleet.distribute(1)
+        await fleet.start(1)
+        await fleet.check()
+
+
 @pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
-@pytest.mark.parametrize("disk", ["old", "empty"])
+@pytest.mark.parametrize("disk", ["old", "empty", "resynced"])
 async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, has_served, autojump_clock):
     async with open_fleet() as fleet:
         await grow_to_five(fleet)
@@ -92,6 +112,8 @@ async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, ha
             await fleet.stop()
         if disk == "empty":
             fleet.machine(3).disk = MemoryDisk()
+        elif disk == "resynced":
+            fleet.machine(3).disk = MemoryDisk(await resynced(files_of(fleet.machine(3))))
         await fleet.ensemble.start(former[0].id)
         await start_in_turn(fleet, (3,), (1, 2))
         assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
