@@ -157,3 +157,19 @@ def test_failure_forgets_the_response_of_a_server_that_has_gone_down():
             assert "down" in client.failure
 
     run("trio", main)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("scheme", ["tls", "tcp"])
+@pytest.mark.parametrize("addresses", [2, 3, 5])
+async def test_frozen_tls_server_is_left_without_further_handshakes(tmp_path, addresses, scheme):
+    """An attempt may be late because its link is congested, and further handshakes would make it time out."""
+    ca = Authority(tmp_path)
+    tls, long_ms = ca.client(), 600_000
+    async with serving_tls(settings(ca, client_auth="none", port_unification=True), schemes=(scheme,)) as server:
+        with socket.create_server(("127.0.0.1", 0)) as frozen, anyio.fail_after(60):
+            ports = [frozen.getsockname()[1], *[server.ports[scheme]] * (addresses - 1)]
+            dials = [Server("127.0.0.1", port, tls) for port in ports]
+            async with connect(*dials, session_timeout_ms=long_ms, connect_timeout_ms=long_ms):
+                assert tls.session_stats()["connect"] == 2
+        assert server.reasons() == []

@@ -177,6 +177,18 @@ async def test_client_reaches_a_distant_server_if_the_near_one_has_no_leader():
             assert await client.exists("/")
 
 
+@pytest.mark.parametrize("voters", [3, 5])
+@freezable
+async def test_distant_server_is_not_left_again_for_near_ones_that_time_out(voters):
+    async with open_machines(voters) as it:
+        for peer in (near := it.followers[: voters // 2]):
+            it.fail(peer, "cut off")
+        it.network.delay(CLIENT_NODE, node_name(it.leader), 0.3)
+        began = trio.current_time()
+        async with it.ensemble.client(it.leader, *near):
+            assert trio.current_time() - began < 9
+
+
 @freezable
 async def test_holders_on_a_slow_link_survive_the_loss_of_their_server():
     async def hold(number):

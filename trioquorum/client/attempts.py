@@ -7,6 +7,7 @@ a witness answers, and its own server then fails to answer the same probe in a c
 """
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
@@ -25,11 +26,15 @@ SHORT_ATTEMPTS_IN_A_ROW: Final = 2
 """The next attempt is not shortened, because the only server with a leader may be much slower than the witnesses."""
 
 
-def choose_witnesses(dials: Sequence[Dial], index: int, timeouts: int) -> list[Dial]:
-    """Return enough servers after ``index`` to include a live one. ``timeouts`` counts that server's recent ones."""
-    if timeouts % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW:
+def choose_witnesses(dials: Sequence[Dial], index: int, timeouts: Counter[int]) -> list[Dial]:
+    """Return enough servers after ``index`` to include a live one. ``timeouts`` counts the recent ones by index.
+
+    A server that has timed out is no witness, because it may answer probes while it cannot establish a session.
+    """
+    if timeouts[index] % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW:
         return []
-    return [dials[(index + 1 + offset) % len(dials)] for offset in range(len(dials) // 2)]
+    others = [*range(index + 1, len(dials)), *range(index)]
+    return [dials[other] for other in others if not timeouts[other]][: len(dials) // 2]
 
 
 async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial) -> None:

@@ -146,7 +146,7 @@ class Dialer:
             await anyio.sleep(PROBE_DELAY_S)
             await end_if_dead(self.attempt, dial, witness)
 
-        if not (witnesses := choose_witnesses(self.dials, index, self._timeouts[index])):
+        if not (witnesses := choose_witnesses(self.dials, index, self._timeouts)):
             return await self._connect_once(dial, index)
         async with background() as tasks:
             tasks.start_soon(connect)

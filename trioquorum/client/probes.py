@@ -1,4 +1,4 @@
-"""Four-letter-word probes that tell a session why it cannot use a server."""
+"""Probes that tell a session why it cannot use a server."""
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -9,6 +9,7 @@ import anyio
 from anyio.abc import ByteStream
 
 from trioquorum.client.four_letter import read_srvr
+from trioquorum.client.servers import Server
 from trioquorum.errors import LinkClosed, PeerProtocolError
 
 Dial = Callable[[], Awaitable[ByteStream]]
@@ -66,8 +67,20 @@ async def is_writable(dial: Dial) -> bool:
 
 
 async def is_responsive(dial: Dial, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bool:
-    """Return whether a server answers ``isro`` in time, even if it has no leader or does not allow that word."""
-    return bool(await _send_word(dial, b"isro", b"rw", timeout_s))
+    """Return whether a server answers ``isro`` in time, even if it has no leader or does not allow that word.
+
+    A TLS port only has to close an empty connection, which a frozen process does not do. A handshake would add load to
+    a link or a server that may be slow because it is overloaded.
+    """
+    if not isinstance(dial, Server) or dial.tls is None:
+        return bool(await _send_word(dial, b"isro", b"rw", timeout_s))
+    with anyio.move_on_after(timeout_s), suppress(*LINK_ERRORS):
+        async with closing(await dial.without_tls()) as stream:
+            with suppress(*LINK_ERRORS):
+                await stream.send_eof()
+                await stream.receive()
+            return True
+    return False
 
 
 async def _send_word(dial: Dial, word: bytes, until: bytes, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bytes:

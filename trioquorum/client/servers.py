@@ -50,6 +50,11 @@ class Server(msgspec.Struct, frozen=True, dict=True):
                 await anyio.aclose_forcefully(unused)  # noqa: ASYNC102 - it never waits
 
     @cached_property
+    def without_tls(self) -> "Server":
+        """The same address, for a connection that starts no TLS handshake."""
+        return Server(self.host, self.port)
+
+    @cached_property
     def _lookup(self) -> Lookup[list[str]]:
         return Lookup(partial(resolve_host, self.host))
 
