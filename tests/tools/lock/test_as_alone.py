@@ -181,3 +181,25 @@ def test_ctrl_z_and_a_resized_window(compare_at_terminal, case):
         os.kill(pid, signal.SIGUSR1)
 
     assert compare_at_terminal(*case, act)[-1] == ("4" if case[0] == "shell" else "0")
+
+
+def test_sigstop_for_the_command_does_not_stop_the_calling_script(compare_at_terminal):
+    def act(terminal, pid):
+        os.kill(pid, signal.SIGSTOP)
+        wait_until("the program stops", lambda: read_state(pid) == "T")
+        wait_until("the command's own group loses the terminal", lambda: os.tcgetpgrp(terminal.fd) != pid)
+        os.kill(pid, signal.SIGCONT)
+        terminal.type("true\n")
+
+    assert compare_at_terminal("sh loop", "prompts", act) == ["true", "1", "2", "0"]
+
+
+def test_sigstop_for_the_foreground_group_stops_the_calling_script(compare_at_terminal):
+    def act(terminal, pid):
+        os.killpg(os.getpgid(pid), signal.SIGSTOP)
+        terminal.expect(PROMPT)
+        terminal.type("fg\n")
+        wait_until("the program continues", lambda: read_state(pid) != "T")
+        terminal.type("true\n")
+
+    assert "true" in compare_at_terminal("sh loop", "prompts", act)

@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from trioquorum.tools.lock.watchdog import has_own_proc, read_proc
+from trioquorum.tools.lock.watchdog import has_own_proc, read_pending_mask
 
 
 class GroupProbe:
@@ -47,10 +47,7 @@ class GroupProbe:
                 previous.kill()
 
     def _read_pending_mask(self) -> int | None:
-        if self._process is None:
-            return None
-        fields = read_proc(str(self._process.pid), "status").partition(b"\nShdPnd:")[2].split()
-        return int(fields[0], 16) if fields else None
+        return None if self._process is None else read_pending_mask(self._process.pid)
 
 
 def _start_idle_process() -> subprocess.Popen[bytes] | None:

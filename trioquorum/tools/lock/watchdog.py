@@ -245,6 +245,8 @@ class Watchdog:
                         self._relay = None
                 elif os.WIFSTOPPED(state):
                     self._is_suspended = True
+                    if os.WSTOPSIG(state) == signal.SIGSTOP and self._is_stopped_without_caller():
+                        pass_terminal(group, self._wrapper_group)  # The wrapper then leaves its own group running.
                     self._channel.send(Message.SUSPENDED, os.WSTOPSIG(state))
                 else:
                     self._resume_wrapper()
@@ -253,6 +255,17 @@ class Watchdog:
         except ChildProcessError:
             return False
         return True
+
+    def _is_stopped_without_caller(self) -> bool:
+        """Return whether a script has called the wrapper, and the stop signal was not sent to the command's group.
+
+        Such a signal would not stop the script without the lock either. A signal to the group also reaches the relay.
+        """
+        if self._relay is None or self._wrapper == self._wrapper_group or not has_own_proc():
+            return False
+        pending = read_pending_mask(self._relay) or 0
+        is_pending = any(pending & (1 << (number - 1)) for number in (signal.SIGTSTP, signal.SIGSTOP))
+        return not is_pending and b"\nState:\tT" not in read_proc(str(self._relay), "status")
 
     def _resume_wrapper(self) -> None:
         """Continue a wrapper that may have stopped with the command, so that it renews or releases the lock."""
@@ -443,6 +456,12 @@ def kill_strays(group: int, ancestor: int, token: int | None = None, *, spare_da
 def has_own_proc() -> bool:
     """Return whether Linux's ``/proc`` is mounted, and describes this process's PID namespace."""
     return f"\nNSpid:\t{os.getpid()}\n".encode() in read_proc("self", "status")
+
+
+def read_pending_mask(pid: int) -> int | None:
+    """Return the bit mask of a process's pending signals, or None if ``/proc`` does not report it."""
+    fields = read_proc(str(pid), "status").partition(b"\nShdPnd:")[2].split()
+    return int(fields[0], 16) if fields else None
 
 
 def read_proc(process: str, name: str) -> bytes:
