@@ -6,7 +6,13 @@ import pytest
 
 from tests.config.kit import SECOND, THIRD, versioned
 from tests.zab.kit import member
-from trioquorum.config.membership import choose_membership, has_same_members, may_be_edited, shares_no_address
+from trioquorum.config.membership import (
+    choose_membership,
+    has_same_members,
+    includes_servers,
+    may_be_edited,
+    shares_no_address,
+)
 from trioquorum.config.server import MembershipSource, PeerSpec, ServerConfig
 from trioquorum.errors import ConfigError
 from trioquorum.transport import Address
@@ -94,6 +100,13 @@ def test_wildcard_hosts_are_no_evidence_for_or_against_a_shared_address(one, oth
 def test_members_are_the_same_up_to_wildcard_hosts(hosts, expected):
     assert has_same_members(listed(*hosts), STORED.committed) is expected
     assert has_same_members(STORED.committed, listed(*hosts)) is expected
+
+
+@pytest.mark.parametrize(
+    ("hosts", "expected"), [("abc", True), ("ab", True), ((WILDCARD, "b"), True), ("az", False), ("abcd", False)]
+)
+def test_list_includes_only_servers_with_its_ids_and_addresses(hosts, expected):
+    assert includes_servers(STORED.committed, listed(*hosts)) is expected
 
 
 def test_observer_that_only_the_file_lists_is_no_moved_member():
