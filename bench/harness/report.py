@@ -22,7 +22,7 @@ def number(value: float) -> str:
         return f"{value:.1f}"
     if abs(value) >= 1:
         return f"{value:.2f}"
-    return f"{value:.3f}"
+    return f"{value:.3f}" if value else "0"
 
 
 def spread(values: Sequence[float]) -> str:

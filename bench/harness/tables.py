@@ -50,6 +50,7 @@ _LOADS: Final = {
 }
 _STEADY: Final = ("get", "set", "insert", "multi-20", "multi-read-50", "locks")
 _COMPILE_TIME: Final = ("compile", "compile", "s")
+_SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 
 TABLES: Final = {
     "throughput": Table(
@@ -85,6 +86,15 @@ TABLES: Final = {
         "seconds",
         {"from `kill -9` of the leader to the next write": ("failover", "failover", "failover_s")},
         SERVERS,
+        -1,
+    ),
+    "silent-failover": Table(
+        "after the leader freezes",
+        {
+            "seconds until every writer has continued": _SILENT_PAUSE,
+            "locks lost, of 12": ("silent-failover", "silent-failover", "locks_lost"),
+        },
+        (*SERVERS, "etcd"),
         -1,
     ),
     "memory": Table(
@@ -167,6 +177,7 @@ HEADLINE: Final = {
     "writes per second, one client that waits for each reply": ("writer", "set-1x1", RATE),
     "writes per second, 16 pipelining clients": ("throughput", "set-16x64", RATE),
     "reads per second, 200 clients": ("throughput", "get-200x1", RATE),
+    "seconds without writes after the leader freezes": _SILENT_PAUSE,
 }
 """The rows that the README always shows."""
 
@@ -242,12 +253,14 @@ def _format_ratio(by_server: Mapping[str, list[float]], build: str) -> str:
 def headline_rows(figures: Figures) -> dict[str, Row]:
     """Return the README's rows: ``HEADLINE``, the worst lost row, and the best won row if no other one is won.
 
-    The compiled build decides. If it wins every row, the lost row is the worst of pure Python.
+    The compiled build decides. If it wins every row, the lost row is the worst of pure Python, unless ``HEADLINE``
+    already has a row that pure Python loses.
     """
     rows: dict[str, Row] = dict(HEADLINE)
     labels = {row: f"{it.title}: {label}" for it in TABLES.values() for label, row in it.rows.items()}
     compiled, pure = (_advantages(figures, build) for build in BUILDS)
-    added: Iterable[Row] = _worst_loss(compiled) or _worst_loss(pure)
+    shows_pure_loss = any(pure.get(row, 1) < 1 for row in rows.values())
+    added: Iterable[Row] = _worst_loss(compiled) or ([] if shows_pure_loss else _worst_loss(pure))
     won = [row for row, advantage in compiled.items() if advantage > 1]
     if won and not set(won) & set(rows.values()):
         added = [*added, max(won, key=compiled.__getitem__)]

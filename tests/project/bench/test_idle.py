@@ -52,4 +52,4 @@ def test_idle_benchmark_measures_served_and_embedded_peers(tmp_path):
 def test_summary_distinguishes_zero_from_not_measured():
     text = idle.summary({idle.START: {"trioquorum": [1, 2, 6], "java": [8]}, idle.FLUSHES: {"trioquorum": [0]}})
     rows = [[cell.strip() for cell in line.split("|")[2:-1]] for line in text.splitlines()[2:]]
-    assert rows == [["2.00 (1.00–6.00)", "8.00", "0.25"], ["0.000", "–", "–"]]
+    assert rows == [["2.00 (1.00–6.00)", "8.00", "0.25"], ["0", "–", "–"]]

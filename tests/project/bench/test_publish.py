@@ -129,6 +129,7 @@ MULTI_CPU = ("one-server", "multi-20", tables.CPU)
         pytest.param({WRITER: (2, 2), MULTI_CPU: (0.5, 0.5)}, [], id="all won"),
         pytest.param({WRITER: (2, 2), EIGHT_WRITERS: (0.8, 0.1), MULTI_CPU: (2, 2)}, [MULTI_CPU], id="worst loss"),
         pytest.param({WRITER: (2, 2), MULTI_CPU: (0.5, 1.5)}, [MULTI_CPU], id="only pure Python loses"),
+        pytest.param({WRITER: (2, 0.9), MULTI_CPU: (0.5, 1.5)}, [], id="a loss of pure Python is already shown"),
         pytest.param({WRITER: (0.9, 0.7), EIGHT_WRITERS: (1.2, 1), MULTI_CPU: (0.5, 1)}, [MULTI_CPU], id="best win"),
         pytest.param({WRITER: (0.9, 0.7), MULTI_CPU: (1.1, 2)}, [], id="all lost"),
     ],
