@@ -4,7 +4,7 @@ import { decode, encode } from "../lib/msgpack/index.mjs";
 const PROTOCOL = "trioquorum.feed";
 const RETRY_FIRST_MS = 500;
 const RETRY_MAX_MS = 5000;
-const IS_FIREFOX = navigator.userAgent.includes("Firefox/");
+const IS_FIREFOX = globalThis.navigator?.userAgent.includes("Firefox/"); // Node.js 20 has no navigator
 const FIREFOX_FAILURES_MAX = 6; // after this many failed WebSockets, Firefox's own backoff is about three seconds
 const FIREFOX_RESET_MS = 65000; // Firefox resets its backoff if no WebSocket has failed for this long
 const PROBE_INTERVAL_MS = 2000;
