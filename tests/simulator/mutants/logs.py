@@ -70,7 +70,12 @@ def torn_tail_left_in_place(patch: pytest.MonkeyPatch) -> None:
     "disk-format §2",
     "CorruptLog",
     workloads=("register", "bank"),
-    **ROLLS | {"disk_rates": {"reorder_rate": 1.0}, "limits": {"snap_count": 1000}},
+    **ROLLS
+    | {
+        "disk_rates": {"reorder_rate": 1.0},
+        "limits": {"snap_count": 1000},
+        "settings": {"sync_limit_ticks": 5, "init_limit_ticks": 15},  # A SNAP needs about ten of these slow flushes.
+    },
 )
 def reordered_flush_is_damage(patch: pytest.MonkeyPatch) -> None:
     async def find_cause(*_: object) -> Cause:
