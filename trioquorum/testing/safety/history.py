@@ -104,8 +104,10 @@ class DeliveryChecker:
                         self._unreported.add(zxid)
                 elif mode == "SNAP":
                     # An epoch without transactions: its start is not part of the history, and another leader lacks it.
+                    # The leader's own history may end in transactions that it got in a snapshot, and nobody reported.
                     at = bisect_right(self.history, zxid)
-                    self._reached[peer] = self.history[at - 1] if at else 0
+                    ends = (end for end in self.ends if end < zxid)
+                    self._reached[peer] = max((self.history[at - 1] if at else 0, *ends))
             case PeerStarted(last_zxid=zxid):
                 self._initial_zxids[peer] = zxid
                 # A learner may apply what a quorum holds before its own log does, and lose it in a crash.
