@@ -69,7 +69,7 @@ def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatc
 
 @pytest.mark.parametrize("turn_s", [1.5, 3])
 def test_load_that_stalls_each_leader_for_seconds_replaces_only_the_first(turn_s, monkeypatch):
-    """The first stall cannot be told from a dead machine (guarantees.md, A silent leader)."""
+    """The first stall cannot be told from a dead machine (failover.md, A silent leader)."""
 
     async def main():
         cpu, network = Cpu(monkeypatch), MemoryNetwork()

@@ -11,7 +11,6 @@ from tests.protocol.explorer.scenarios import SCENARIOS
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "ops/docs/guarantees.md").read_text()
 SECTIONS = dict(re.findall(r"^## (.+)\n((?:(?!## ).*\n)+)", TEXT, re.MULTILINE))
-del SECTIONS["Other limits"]
 CHECKS = (ROOT / "ops/docs/verification.md").read_text().partition("## What checks each guarantee")[2]
 TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
@@ -27,3 +26,8 @@ def test_a_guarantee_names_tests_and_existing_scenarios(subject):
 def test_a_named_test_exists(file, name):
     functions = (ast.FunctionDef, ast.AsyncFunctionDef)
     assert name in [node.name for node in ast.parse((ROOT / file).read_text()).body if isinstance(node, functions)]
+
+
+def test_the_opening_table_lists_every_guarantee():
+    opening = TEXT.partition("\n## ")[0]
+    assert re.findall(r"^\| \[(.+?)\]\(#", opening, re.MULTILINE) == list(SECTIONS)
