@@ -27,7 +27,7 @@ from trioquorum.admin.controls import Controls
 from trioquorum.admin.server import Admin
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.cli import app, groups, monitor, prompt
-from trioquorum.cli.znodes import ClientExit
+from trioquorum.cli.request_errors import ClientExit
 from trioquorum.config import FOUR_LETTER_WORDS, peers_toml
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS
 from trioquorum.embedding.cluster import Cluster

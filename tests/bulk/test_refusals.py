@@ -14,7 +14,8 @@ from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import plan_copy
 from trioquorum.bulk.undo import Caller, ConcurrentModification, execute_plan
-from trioquorum.cli import app, znodes
+from trioquorum.cli import app
+from trioquorum.cli.request_errors import explain_error
 from trioquorum.client import walk
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.process.trio_thread import TrioThread
@@ -231,7 +232,7 @@ def test_acl_that_denies_reading_is_reported_as_done(scene, top):
 
 @pytest.mark.parametrize("code", [each for each in Code if each is not Code.OK])
 def test_no_error_is_reported_by_its_bare_name(code):
-    assert len(znodes.explain_error(code, "/a")[1].split()) > 2
+    assert len(explain_error(code, "/a")[1].split()) > 2
 
 
 FILE = (

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from trioquorum.cli import znodes
+from trioquorum.cli.command_context import Work, as_command
 from trioquorum.cli.shared import WHEN
 from trioquorum.cli.signatures import build_command
 
@@ -22,9 +22,9 @@ DataDir = Annotated[
 DataLogDir = Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")]
 
 
-def with_at_option(work: znodes.Work) -> Callable[..., None]:
+def with_at_option(work: Work) -> Callable[..., None]:
     """Make a command that runs ``work`` on the live tree, or with ``--at`` its counterpart on a past one."""
-    present = znodes.as_command(work)
+    present = as_command(work)
 
     def run(at: str | None, data_dir: Path | None, log_dir: Path | None, **given: Any) -> None:
         if at is None:

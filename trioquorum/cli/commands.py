@@ -34,7 +34,7 @@ def _with_admin_options(work: Function) -> Function:
 
 
 def _with_session(work: Function) -> Function:
-    from trioquorum.cli.znodes import as_command
+    from trioquorum.cli.command_context import as_command
 
     return as_command(work)
 

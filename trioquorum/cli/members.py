@@ -6,6 +6,7 @@ from typing import Annotated, Final
 import typer
 
 from trioquorum.bulk.preflight import OperationRefused
+from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.shared import (
     JsonOption,
@@ -14,7 +15,6 @@ from trioquorum.cli.shared import (
     zxid,
 )
 from trioquorum.cli.table import FittingTable, Line, console
-from trioquorum.cli.znodes import CommandContext
 from trioquorum.client import Client
 from trioquorum.embedding.addresses import uses_shared_ports
 from trioquorum.errors import Code, ConfigError, RequestFailed

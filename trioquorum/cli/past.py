@@ -20,6 +20,7 @@ import typer
 
 from trioquorum.cli import znodes
 from trioquorum.cli.connection import ConnectionOptions, NoAdminPort, admin_port_advice
+from trioquorum.cli.request_errors import ClientExit, exit_with, reporting_request_errors, unwrap_exception_group
 from trioquorum.cli.shared import WHEN, counted, print_json
 from trioquorum.cli.signatures import take_connection_options
 from trioquorum.client import Client
@@ -308,14 +309,14 @@ def warn(text: str) -> None:
 @contextmanager
 def reporting_history_errors(options: ConnectionOptions, path: str) -> Iterator[None]:
     """Turn a failed history query or request into a one-line message and an exit code."""
-    with znodes.reporting_request_errors(options, path):
+    with reporting_request_errors(options, path):
         try:
-            with znodes.unwrap_exception_group():
+            with unwrap_exception_group():
                 yield
         except NoSource as error:
-            znodes.exit_with(znodes.ClientExit.NO_SERVER, str(error))
+            exit_with(ClientExit.NO_SERVER, str(error))
         except NotAllowed as error:
-            znodes.exit_with(znodes.ClientExit.NOT_ALLOWED, f"{error}; {_access_advice(options, str(error))}")
+            exit_with(ClientExit.NOT_ALLOWED, f"{error}; {_access_advice(options, str(error))}")
 
 
 def _access_advice(options: ConnectionOptions, reason: str) -> str:
@@ -359,7 +360,7 @@ def run_at(command: str, at: str, data_dir: Path | None, log_dir: Path | None, g
         hidden: list[int] = []
         works[command](partial(_fetch, PastSource(options, data_dir, log_dir), resolve_moment(at), hidden), **given)
         if hidden:
-            raise typer.Exit(znodes.ClientExit.NOT_ALLOWED)
+            raise typer.Exit(ClientExit.NOT_ALLOWED)
 
 
 def _fetch(source: PastSource, at: str, hidden: list[int], path: str, depth: int | None) -> list[Json]:
@@ -377,7 +378,7 @@ def _fetch(source: PastSource, at: str, hidden: list[int], path: str, depth: int
     if not nodes and trailer["hidden"]:
         raise NotAllowed(f"not allowed to read {path} as it was then")
     if not nodes:
-        znodes.exit_with(znodes.ClientExit.NO_ZNODE, f"there was no znode {printable(path)} then")
+        exit_with(ClientExit.NO_ZNODE, f"there was no znode {printable(path)} then")
     if trailer["hidden"]:
         warn(f"not shown: {counted(trailer['hidden'], 'znode')} that you may not read")
         hidden.append(trailer["hidden"])

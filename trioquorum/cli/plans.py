@@ -23,6 +23,7 @@ from trioquorum.cli import znodes
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.history import print_difference
 from trioquorum.cli.past import warn
+from trioquorum.cli.request_errors import ClientExit, exit_with, explain_error
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
@@ -95,8 +96,8 @@ class PlanRunner:
         count = counted(len(self._plan.failed), "znode", grouped=True)
         path = next(iter(self._plan.failed))
         first = printable(f"{path}: {self._plan.left[path]}")
-        exit_code = znodes.explain_error(codes[0], path)[0]
-        znodes.exit_with(exit_code, f"nothing was changed, because {count} cannot be restored ({first}); {steps}")
+        exit_code = explain_error(codes[0], path)[0]
+        exit_with(exit_code, f"nothing was changed, because {count} cannot be restored ({first}); {steps}")
 
     async def execute(self, client: Client, resume: str | None) -> None:
         """Execute the plan and list what was done.
@@ -119,7 +120,7 @@ class PlanRunner:
                 self._list(self.applied, done=True)
         except RequestFailed as error:
             code, reason = _explain(error)
-            self._report_stop(reason, resume, certain=code is not znodes.ClientExit.NO_SERVER)
+            self._report_stop(reason, resume, certain=code is not ClientExit.NO_SERVER)
             raise
         except (trio.Cancelled, KeyboardInterrupt):
             self._report_stop("stopped", resume, certain=False)
@@ -180,15 +181,15 @@ def _visible(steps: list[Step]) -> list[Step]:
     return list({(step.do, step.path): step for step in steps if not step.auxiliary}.values())
 
 
-def _explain(error: RequestFailed) -> tuple[znodes.ClientExit, str]:
+def _explain(error: RequestFailed) -> tuple[ClientExit, str]:
     if isinstance(error, ConcurrentModification):
-        return znodes.ClientExit.OTHER_VERSION, f"{error.path} was changed meanwhile"
+        return ClientExit.OTHER_VERSION, f"{error.path} was changed meanwhile"
     if isinstance(error, Overwritten):
         return (
-            znodes.ClientExit.OTHER_VERSION,
+            ClientExit.OTHER_VERSION,
             f"{error.path} was deleted and created again meanwhile, and is overwritten",
         )
-    return znodes.explain_error(error.code, error.path if isinstance(error, StepFailed) else "the subtree")
+    return explain_error(error.code, error.path if isinstance(error, StepFailed) else "the subtree")
 
 
 def exit_code_for(error: RequestFailed) -> int:

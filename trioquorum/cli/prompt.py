@@ -19,12 +19,14 @@ import trio
 import typer
 from typer.main import get_command
 
+from trioquorum.cli.command_context import CommandContext, PromptOptions, Work
 from trioquorum.cli.commands import SECTIONS, Root
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, INTERRUPTED
 from trioquorum.cli.past import random_session_timeout_ms
+from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.signatures import INHERIT_OPTIONS, build_command, command_signature
-from trioquorum.cli.znodes import CommandContext, PromptOptions, Work, paths, reporting_request_errors
+from trioquorum.cli.znodes import paths
 from trioquorum.client import Client
 from trioquorum.errors import TrioquorumError
 from trioquorum.process.lifecycle import Exit

@@ -6,6 +6,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from trioquorum.cli import znodes
+from trioquorum.cli.command_context import CommandContext
+from trioquorum.cli.request_errors import ClientExit, exit_with
 from trioquorum.cli.shared import print_json
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.client import Client
@@ -30,7 +32,7 @@ LIMIT_MAX: Final = 2**63 - 1
 
 
 async def quota(
-    context: znodes.CommandContext,
+    context: CommandContext,
     path: znodes.ZnodePath = "/",
     count: Annotated[int | None, typer.Option(help="Limit the number of znodes; -1 removes it.", min=-1)] = None,
     size: Annotated[
@@ -106,7 +108,7 @@ async def _set(client: Client, path: str, limits: dict[str, int], related: list[
 
 async def _delete(client: Client, path: str, related: list[str]) -> None:
     if path not in related:
-        znodes.exit_with(znodes.ClientExit.NO_ZNODE, f"{printable(path)} has no quota")
+        exit_with(ClientExit.NO_ZNODE, f"{printable(path)} has no quota")
     folder = QUOTA + path
     async with client.transaction() as batch:
         names = await client.get_children(folder)

@@ -6,9 +6,9 @@ import trio
 import typer
 
 from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.request_errors import ClientExit
 from trioquorum.cli.shared import DEGRADED, print_json, reporting_errors
 from trioquorum.cli.table import FittingTable, Line, console
-from trioquorum.cli.znodes import ClientExit
 from trioquorum.past.moments import format_time
 from trioquorum.process.printable import printable
 

@@ -15,9 +15,11 @@ from trioquorum.bulk.export_format import decode_export, encode_export, looks_li
 from trioquorum.bulk.operations import plan_import, read_for_export, without_ephemerals
 from trioquorum.bulk.undo import CurrentZnode, Plan, TargetZnode
 from trioquorum.cli import backup, znodes
+from trioquorum.cli.command_context import CommandContext, PromptOptions, run_with_client
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import warn
 from trioquorum.cli.plans import ListAll, NoSequences, Partial, PlanRunner, exit_code_for, identify_caller
+from trioquorum.cli.request_errors import exit_with, reporting_request_errors
 from trioquorum.cli.shared import DEGRADED, DryRun, counted
 from trioquorum.cli.znode_types import count_unknown_types, read_types, supports_type_queries
 from trioquorum.client import Client
@@ -28,7 +30,7 @@ NoTypes = Annotated[bool, typer.Option("--no-types", help="Treat containers and 
 
 
 async def export(
-    context: znodes.CommandContext,
+    context: CommandContext,
     path: znodes.ZnodePath,
     file: Annotated[Path | None, typer.Argument(help="The file to create [default, or -: standard output].")] = None,
     no_types: NoTypes = False,
@@ -59,7 +61,7 @@ async def export(
     if ephemerals:
         warn(f"left out: {counted(ephemerals, 'ephemeral znode')}")
     if not no_types and count_unknown_types(nodes):
-        znodes.exit_with(DEGRADED, "znodes of unknown type were exported as persistent; --no-types accepts that")
+        exit_with(DEGRADED, "znodes of unknown type were exported as persistent; --no-types accepts that")
 
 
 def _write_file(file: Path, lines: Iterable[str]) -> None:
@@ -116,7 +118,7 @@ def import_(
     if a server could not start from the directory. The original directory is not modified.
     """
 
-    async def import_znodes(context: znodes.CommandContext) -> None:
+    async def import_znodes(context: CommandContext) -> None:
         client = context.client
         plan, unverified = await _plan_import(
             client, options, wanted, overwrite=overwrite, sequences=not no_sequences, types=not no_types
@@ -133,10 +135,10 @@ def import_(
         except RequestFailed as error:
             raise typer.Exit(exit_code_for(error)) from None
         if unverified and not is_partial:
-            znodes.exit_with(DEGRADED, "existing znodes may not have the types in the file; --partial accepts that")
+            exit_with(DEGRADED, "existing znodes may not have the types in the file; --partial accepts that")
 
-    with znodes.reporting_request_errors(options, to):
-        at_prompt = isinstance(options, znodes.PromptOptions)
+    with reporting_request_errors(options, to):
+        at_prompt = isinstance(options, PromptOptions)
         if at_prompt and str(source) == znodes.STANDARD_INPUT:
             raise ConfigError("the prompt reads its commands from standard input; specify the file to import")
         data = _read_export(source)
@@ -147,7 +149,7 @@ def import_(
             _warn_unhashed_passwords(wanted)
             if no_types:
                 wanted = {path: replace(node, kind="persistent", ttl_ms=None) for path, node in wanted.items()}
-            znodes.run_with_client(options, import_znodes)
+            run_with_client(options, import_znodes)
             return
         if overwrite or no_sequences or no_types or is_partial or everything or (options.is_explicit and not at_prompt):
             problem = "is not an export of znodes" if source.exists() else "does not exist"
