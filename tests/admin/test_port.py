@@ -10,10 +10,10 @@ import trio.testing
 
 from tests.admin.scene import HOST, OTHER, Scene, answer_of, closed_with, config, frames, until
 from trioquorum.admin import access, port as static
-from trioquorum.admin.feed_connection import task_tree
 from trioquorum.admin.http import Head, Refused
 from trioquorum.admin.metrics_text import prometheus
 from trioquorum.admin.settings import AdminSettings, build_admin_settings
+from trioquorum.admin.task_tree import task_tree
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 import msgspec
 import trio
 
-from trioquorum.admin import feed_connection, server as admin_server
+from trioquorum.admin import server as admin_server, task_tree
 from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
 from trioquorum.admin.feed import MemberInfo, Recorder
 from trioquorum.admin.settings import AdminSettings, build_admin_settings, parse_origin
@@ -210,7 +210,7 @@ def _configure_ports(peer: MemoryPeer, specs: Sequence[PeerSpec], page: str, pas
     settings = msgspec.structs.replace(settings, past_file=past)
 
     async def serve(config: ServerConfig, events: Events, env: Surroundings) -> None:
-        feed_connection.ROOT.set(trio.lowlevel.current_task())
+        task_tree.ROOT.set(trio.lowlevel.current_task())
         await admin_server.serve(config, events, settings, msgspec.structs.replace(env, wall_ms=wall_clock_ms))
 
     peer.serve = serve

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.admin.servers import server
+from trioquorum.admin.client_list import CLIENTS_HIDDEN_REASON, PATHS_MAX, list_clients
 from trioquorum.admin.feed import Problem
-from trioquorum.admin.feed_connection import CLIENTS_HIDDEN_REASON, PATHS_MAX, list_clients
 from trioquorum.client import connect_tcp
 from trioquorum.server.client_ports import ClientPorts
 
