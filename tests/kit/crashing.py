@@ -23,7 +23,8 @@ from trioquorum.peer import context
 from trioquorum.storage import disk as disk_module
 from trioquorum.storage.async_log_file import NowaitFile, write
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import AppendFile, RealDisk
+from trioquorum.storage.disk import RealDisk
+from trioquorum.storage.disk_interface import AppendFile
 
 RUNNING: Final = (
     ("append.torn", "append.unflushed", "append.flushed")

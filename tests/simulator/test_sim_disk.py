@@ -20,7 +20,7 @@ from trioquorum.events import SlowFlush, TornTailCut
 from trioquorum.limits import Limits
 from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import PreparedDisk
+from trioquorum.storage.disk_interface import PreparedDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid

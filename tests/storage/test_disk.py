@@ -20,7 +20,8 @@ from tests.storage.kit import OnDisk
 from trioquorum import portable
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
 from trioquorum.storage import disk as disk_module, disk as settling
-from trioquorum.storage.disk import LOCK_FILE, Disk, RealDisk, make_durable, sync_directory
+from trioquorum.storage.disk import LOCK_FILE, RealDisk, make_durable, sync_directory
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.system import System
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk

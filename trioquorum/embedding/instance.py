@@ -52,7 +52,7 @@ from trioquorum.peer.election_links import is_unresolved
 from trioquorum.peer.leadership import Leadership
 from trioquorum.peer.members import Members
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.transport import LOOPBACK, Address
 
 # Intervals, as multiples of the session timeout, which counts as at most TIME_UNIT_S_MAX.

@@ -16,7 +16,8 @@ from trioquorum.events import Events
 from trioquorum.limits import Limits
 from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import LOCK_FILE, QUARANTINE, AppendFile, AtomicFile, Disk
+from trioquorum.storage.disk import LOCK_FILE, QUARANTINE
+from trioquorum.storage.disk_interface import AppendFile, AtomicFile, Disk
 from trioquorum.storage.layout import Layout, find_layout, has_files, resolve_data_dir
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
@@ -49,7 +50,7 @@ async def load_database(disk: "Overlay", log_disk: "Overlay", events: Events | N
 
 
 class Folder:
-    """The read methods of ``storage.disk.Disk``. They block, which is harmless in a command-line process."""
+    """The read methods of ``Disk``. They block, which is harmless in a command-line process."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -73,7 +74,7 @@ class Folder:
 
 
 class Overlay(Folder):
-    """A copy-on-write ``storage.disk.Disk`` over a directory that a server may be using. Appends are not supported.
+    """A copy-on-write ``Disk`` over a directory that a server may be using. Appends are not supported.
 
     ``cut`` and ``removed`` record the files that a server would have truncated or removed. Each file's size is fixed at
     its first access, so a file that grows concurrently appears unchanged.

@@ -14,7 +14,7 @@ from trioquorum.events import Events
 from trioquorum.peer.context import Surroundings, peer_dialects, peer_transports
 from trioquorum.peer.election_links import ElectionMesh
 from trioquorum.peer.members import Members
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.zab.votes import UNTRUSTED_ZXID

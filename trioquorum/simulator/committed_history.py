@@ -11,7 +11,7 @@ import trio
 
 from trioquorum.invariants import invariant
 from trioquorum.simulator.model import Change, Model, parent
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader
 from trioquorum.tree.data_tree import DataTree

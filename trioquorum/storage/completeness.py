@@ -19,7 +19,7 @@ from typing import Final, Self
 import msgspec
 import trio
 
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.evidence import MarkerFacts
 from trioquorum.zab.losses import UNKNOWN_SOURCE_TEXT, Loss, LossKind, worst_loss
 

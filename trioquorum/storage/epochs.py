@@ -27,7 +27,7 @@ import trio
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.invariants import invariant
 from trioquorum.storage.advice import Diagnosis, Remedy
-from trioquorum.storage.disk import Disk, PreparedDisk
+from trioquorum.storage.disk_interface import Disk, PreparedDisk
 from trioquorum.tree.paths import CONFIG
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.handshake import recovered_epoch

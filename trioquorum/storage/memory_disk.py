@@ -7,7 +7,8 @@ from typing import Final
 import trio
 
 from trioquorum.errors import DiskFailed, StorageError
-from trioquorum.storage.disk import QUARANTINE, AppendFile, AtomicFile
+from trioquorum.storage.disk import QUARANTINE
+from trioquorum.storage.disk_interface import AppendFile, AtomicFile
 from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.log_format import last_record
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid

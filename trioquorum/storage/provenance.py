@@ -41,7 +41,8 @@ import trio
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.completeness import COMPLETE_FILE
-from trioquorum.storage.disk import Disk, RealDisk
+from trioquorum.storage.disk import RealDisk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.evidence import OriginFacts
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch

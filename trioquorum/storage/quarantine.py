@@ -22,7 +22,8 @@ from typing import Final, NamedTuple
 from trioquorum.errors import CorruptLog
 from trioquorum.events import DataQuarantined, DataRetained, Events
 from trioquorum.storage.compression import file_suffix, method_from_name
-from trioquorum.storage.disk import QUARANTINE, TEMPORARY_PREFIX, Disk
+from trioquorum.storage.disk import QUARANTINE, TEMPORARY_PREFIX
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_format import encode_records, header
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, parse_file_zxid, sorted_by_zxid
 from trioquorum.storage.txn_log import FileReader, TxnLog

@@ -25,7 +25,8 @@ from trioquorum.storage.advice import Diagnosis, Remedy, diagnose
 from trioquorum.storage.applier import Applier, CommittedLog
 from trioquorum.storage.completeness import Completeness
 from trioquorum.storage.compression import Method
-from trioquorum.storage.disk import Disk, RealDisk
+from trioquorum.storage.disk import RealDisk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.epochs import read_current_epoch
 from trioquorum.storage.evidence import Evidence, Failure, SnapshotFacts, Trial, Trust
 from trioquorum.storage.log_writer import LogWriter

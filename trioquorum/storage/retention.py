@@ -29,7 +29,7 @@ import trio
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import Events, FilesPurged, SnapshotSkipped
 from trioquorum.storage.compression import method_from_name, unpacker
-from trioquorum.storage.disk import Disk, PurgeableDisk
+from trioquorum.storage.disk_interface import Disk, PurgeableDisk
 from trioquorum.storage.log_format import HEADER, follows
 from trioquorum.storage.snapshot_files import (
     LOG,

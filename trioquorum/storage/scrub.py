@@ -20,7 +20,7 @@ import trio
 
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.storage.advice import diagnose
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_format import follows
 from trioquorum.storage.retention import verify_snapshot
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid

@@ -39,7 +39,8 @@ from trioquorum.storage.compression import (
     packer,
     unpacker,
 )
-from trioquorum.storage.disk import TEMPORARY_PREFIX, Disk, PurgeableDisk
+from trioquorum.storage.disk import TEMPORARY_PREFIX
+from trioquorum.storage.disk_interface import Disk, PurgeableDisk
 from trioquorum.storage.snapshot_format import MAGIC, SnapshotDigest, SnapshotParser, snapshot_chunks
 from trioquorum.tree.data_tree import DataTree, TreeFactory
 from trioquorum.wire.zxid import zxid_counter

@@ -17,7 +17,7 @@ would lose more. ``TxnLog.recover`` is the only caller, both in the server and i
 from enum import Enum, auto
 
 from trioquorum.storage.completeness import Completeness
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_format import (
     HEADER,
     RECORD_HEADER_BYTES,

@@ -35,7 +35,8 @@ from trioquorum.events import Events, LogTruncated, TornTailCut
 from trioquorum.storage.advice import TORN_FLUSH_TEXT, Diagnosis, Remedy, diagnose
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.completeness import Completeness
-from trioquorum.storage.disk import AppendFile, Disk, RealDisk
+from trioquorum.storage.disk import RealDisk
+from trioquorum.storage.disk_interface import AppendFile, Disk
 from trioquorum.storage.log_format import (
     HEADER,
     HEADER_PREFIX,

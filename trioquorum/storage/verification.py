@@ -14,7 +14,7 @@ import trio
 from trioquorum.errors import Code, CorruptLog, CorruptSnapshot, PeerProtocolError
 from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.charsets import has_portable_digest
-from trioquorum.storage.disk import Disk
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_format import HEADER
 from trioquorum.storage.provenance import ORIGIN_FILE, Origin, fingerprint
 from trioquorum.storage.snapshot_files import LOG, LoadedSnapshot, sorted_by_zxid

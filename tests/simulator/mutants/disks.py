@@ -18,7 +18,8 @@ from trioquorum.storage import log_format, retention, snapshot_files
 from trioquorum.storage.async_log_file import NowaitFile
 from trioquorum.storage.compression import Method
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import TEMPORARY_PREFIX, Disk, SmallFiles
+from trioquorum.storage.disk import TEMPORARY_PREFIX, SmallFiles
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import LogQueue
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, file_name, sorted_by_zxid

@@ -10,7 +10,7 @@ from trioquorum.events import Events
 from trioquorum.peer.learner_master import LearnerPort
 from trioquorum.storage import retention
 from trioquorum.storage.database import Database
-from trioquorum.storage.disk import PurgeableDisk
+from trioquorum.storage.disk_interface import PurgeableDisk
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.log_queue import NowaitWriter
 from trioquorum.zab.election import Election

@@ -9,7 +9,7 @@ from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_onl
 from trioquorum.simulator.plan import Fault
 from trioquorum.simulator.workloads.base import CLIENTS
 from trioquorum.storage import snapshot_files, txn_log
-from trioquorum.storage.disk import AppendFile, Disk
+from trioquorum.storage.disk_interface import AppendFile, Disk
 from trioquorum.storage.torn_flush import Cause
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing.sim_disk import SimDisk
