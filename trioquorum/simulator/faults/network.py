@@ -12,9 +12,9 @@ import trio
 
 from trioquorum.config import Settings
 from trioquorum.simulator.gray_failures import draw_gray_failure, gray_failure
+from trioquorum.simulator.misbehaving_clients import read_slowly, stay_silent
 from trioquorum.simulator.nemesis import Nemesis, chosen
 from trioquorum.simulator.plan import Fault, Plan
-from trioquorum.simulator.protocol_probes import read_slowly, stay_silent
 from trioquorum.testing.network import CLIENT_PORT
 from trioquorum.wire.records import Xid
 

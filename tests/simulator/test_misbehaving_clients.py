@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from tests.simulator.kit import LOST, assert_all_equal
 from trioquorum.errors import RequestFailed
-from trioquorum.simulator import protocol_probes
+from trioquorum.simulator import misbehaving_clients
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, new_network
 from trioquorum.transport import Address
@@ -21,7 +21,7 @@ async def test_idle_connections_do_not_disrupt_ensemble(port: int, autojump_cloc
     hung_up = []
 
     async def be_silent(address: Address) -> None:
-        hung_up.append(await protocol_probes.stay_silent(network, [address] * 5, lasts_s=200.0))
+        hung_up.append(await misbehaving_clients.stay_silent(network, [address] * 5, lasts_s=200.0))
 
     async with open_ensemble(network) as ensemble:
         leader = await ensemble.wait_serving()
@@ -41,10 +41,10 @@ async def test_idle_probe_ends_on_timeout_or_cancellation(autojump_clock: MockCl
     address = Address("memory", "b", 1)
     listener = await network.transport("b").listen(address, frame_bytes_max=10)
     began = trio.current_time()
-    assert await protocol_probes.stay_silent(network, [address, Address("memory", "nobody", 1)], lasts_s=5.0) == 0
+    assert await misbehaving_clients.stay_silent(network, [address, Address("memory", "nobody", 1)], lasts_s=5.0) == 0
     assert trio.current_time() == began + 5.0
     with trio.move_on_after(1.0):
-        await protocol_probes.stay_silent(network, [address])
+        await misbehaving_clients.stay_silent(network, [address])
     assert trio.current_time() == began + 6.0
     await listener.aclose()
     assert network.left()[1] == []
@@ -56,7 +56,7 @@ async def test_slow_reader_does_not_delay_others(autojump_clock: MockClock) -> N
     read = []
 
     async def read_slowly(address: Address) -> None:
-        read.append(await protocol_probes.read_slowly(network, address, path="/big", bytes_per_s=100, lasts_s=30.0))
+        read.append(await misbehaving_clients.read_slowly(network, address, path="/big", bytes_per_s=100, lasts_s=30.0))
 
     async with open_ensemble(network) as ensemble:
         leader = await ensemble.wait_serving()
