@@ -6,9 +6,10 @@ from contextlib import AbstractAsyncContextManager
 
 import trio
 
+from tests.kit.logs import read_logs
 from trioquorum.client import Client
 from trioquorum.simulator.checkers import check_history, trees
-from trioquorum.simulator.committed_history import CommittedHistory, read_logs
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.convergence import converged_tree
 from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.workloads import Workload

@@ -5,11 +5,12 @@ from contextlib import ExitStack
 from typing import Any
 
 from tests.compatibility.interop.namespaces.peers import Peers
+from tests.kit.logs import read_logs
 from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.checkers import trees
-from trioquorum.simulator.committed_history import CommittedHistory, read_logs
+from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import RealDisk
 from trioquorum.wire.records import Op
