@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ def reached_by(ensemble: Ensemble, **schemes: str) -> None:
     ensemble.config.write_text(text)
 
 
-def works(ensemble: Ensemble) -> None:
+def works(ensemble: Ensemble, options: Sequence[str] = ()) -> None:
     """Check that the ensemble serves, and fails over when its leader is killed."""
     ensemble.wait_serving()
     client = ensemble.client()
@@ -37,7 +38,7 @@ def works(ensemble: Ensemble) -> None:
         second = ensemble.leader()
         assert second != first
         client.set("/a", b"2")
-        ensemble.start(first, options=OPTIONS)
+        ensemble.start(first, options=options)
         ensemble.wait_serving()
         ensemble.wait_equal()
         again = ensemble.client(first)
@@ -47,9 +48,6 @@ def works(ensemble: Ensemble) -> None:
     finally:
         client.stop()
         client.close()
-
-
-OPTIONS: list[str] = []
 
 
 @pytest.mark.long
@@ -97,13 +95,12 @@ def secrets(folder: Path) -> list[str]:
 
 
 @pytest.mark.long
-def test_peers_authenticate_by_token_and_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peers_authenticate_by_token_and_certificate(tmp_path: Path) -> None:
     options = secrets(tmp_path)
-    monkeypatch.setitem(globals(), "OPTIONS", options)
     with Ensemble(tmp_path) as ensemble:
         reached_by(ensemble, peer1="wss", peer2="wss", peer3="ws")
         ensemble.start(options=options)
-        works(ensemble)
+        works(ensemble, options)
         for known, code in ((options, 0), ([], 1)):
             copy = tmp_path / f"copy-{code}"
             command = [sys.executable, "-m", "trioquorum", "backup", copy, "--peers", ensemble.config, *known]

@@ -209,13 +209,8 @@ _EXTENSION_TYPES: Final = {
 # The table of keys
 
 
-def _timeout(entry: Entry) -> int:
-    """Parse a session timeout bound; ZooKeeper's -1 selects the default in ticks."""
-    return max(0, integer(entry))
-
-
 def _positive_or_zero(entry: Entry) -> int:
-    """Parse a limit that zero or a negative number disables."""
+    """Parse a limit. A negative number becomes zero, which disables the limit or selects its default."""
     return max(0, integer(entry))
 
 
@@ -261,8 +256,8 @@ KEYS: Final[Mapping[str, Key]] = {
     "initLimit": Key(java.int32, "init_limit_ticks"),
     "syncLimit": Key(java.int32, "sync_limit_ticks"),
     "connectToLearnerMasterLimit": Key(java.int32, "learner_connect_limit_ticks"),
-    "minSessionTimeout": Key(java.session_timeout, "min_session_timeout_ms", _timeout),
-    "maxSessionTimeout": Key(java.session_timeout, "max_session_timeout_ms", _timeout),
+    "minSessionTimeout": Key(java.session_timeout, "min_session_timeout_ms", _positive_or_zero),
+    "maxSessionTimeout": Key(java.session_timeout, "max_session_timeout_ms", _positive_or_zero),
     KEY: Key(None, "four_letter_words", parse_whitelist),
     "leaderServes": Key(java.unless_no, "leader_serves", parse_bool),
     "quorumListenOnAllIPs": Key(java.strict_boolean, "quorum_listen_on_all_ips", parse_bool),

@@ -10,6 +10,7 @@ import msgspec
 
 from trioquorum import events as kinds
 from trioquorum.events import Event
+from trioquorum.zab.votes import UNTRUSTED_ZXID
 
 SAME_ELECTION_MS: Final = 2000
 """A peer that enters LOOKING this soon after the others resumed serving is in the same election; clocks differ."""
@@ -17,7 +18,6 @@ SAME_ELECTION_MS: Final = 2000
 LATE_MS: Final = 3000
 """An election that took longer than this was waiting for a peer."""
 
-UNTRUSTED_ZXID: Final = -1
 REPEATS_MIN: Final = 3
 """From this many identical consecutive lines on, the repetitions are collapsed."""
 
