@@ -7,6 +7,8 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from tests.kit.launcher import MODULE, WITHIN_S, wait_until
 from tests.kit.lock_workers import find_watchdog
 from trioquorum.client.blocking import Lock
@@ -14,6 +16,8 @@ from trioquorum.client.blocking import Lock
 PATH = "/locks/job"
 PROGRAM = [sys.executable, *MODULE, "lock"]
 LEFTOVERS = "trioquorum: processes that outlived the command were ended, so their work may be incomplete\n"
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing the user needs root")
 
 
 class Wrappers(ExitStack):

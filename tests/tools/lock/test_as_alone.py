@@ -13,7 +13,7 @@ import pytest
 
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
-from tests.tools.lock.kit import finish, is_running, read_state
+from tests.tools.lock.kit import finish, is_running, needs_root, read_state
 from tests.tools.lock.shell import CTRL_BACKSLASH, CTRL_C, CTRL_Z, PROMPT, open_terminal
 from trioquorum.tools.lock.wrapper import FORWARDED_SIGNALS
 
@@ -24,9 +24,10 @@ pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 def compare(wrappers):
     """Return a function that calls ``observe(prefix)`` without and with the lock, and returns the common result."""
 
-    def compare(observe):
+    def compare(observe, locks=1):
         alone = observe([])
-        assert observe(wrappers.command_line("--")) == alone
+        outer = [word for level in range(1, locks) for word in wrappers.command_line("--", path=f"/outer{level}")]
+        assert observe([*outer, *wrappers.command_line("--")]) == alone
         return alone
 
     return compare
@@ -127,13 +128,16 @@ CALLERS = {
 
 @pytest.fixture
 def compare_at_terminal(wrappers, compare, tmp_path):
-    """Return a function that runs ``PROGRAM``, calls ``act(terminal, pid)``, and compares the output and exit code."""
+    """Return a function that runs ``PROGRAM``, calls ``act(terminal, pid)``, and compares the output and exit code.
+
+    The words ``outside`` precede the wrappers, and the words ``inside`` follow them.
+    """
     (tmp_path / "program.py").write_text(PROGRAM)
 
-    def compare_at_terminal(caller, arguments, act):
+    def compare_at_terminal(caller, arguments, act, *, locks=1, outside=(), inside=()):
         def observe(prefix):
             with open_terminal(wrappers, tmp_path) as terminal:
-                job = shlex.join([*prefix, sys.executable, "-S", "program.py", *arguments.split()])
+                job = shlex.join([*outside, *prefix, *inside, sys.executable, "-S", "program.py", *arguments.split()])
                 terminal.type(f"ulimit -c 0; {CALLERS[caller].replace('JOB', job)}\n")
                 terminal.expect("pid ")
                 pid = int(terminal.expect(";"))
@@ -143,7 +147,7 @@ def compare_at_terminal(wrappers, compare, tmp_path):
                 terminal.type('echo "<$?>"\n')
                 return re.findall(r"<(\w+)>", output + terminal.expect(PROMPT))
 
-        return compare(observe)
+        return compare(observe, locks)
 
     return compare_at_terminal
 
@@ -161,6 +165,41 @@ KEY_CASES_IN_CI = [("shell loop", "idle"), ("bash loop", "prompts"), ("sh loop",
 @pytest.mark.parametrize(("caller", "arguments"), sample(KEY_CASES, long=KEY_CASES_IN_CI), ids=str)
 def test_ctrl_c(compare_at_terminal, caller, arguments):
     assert compare_at_terminal(caller, arguments, lambda terminal, _: terminal.type(CTRL_C))
+
+
+NESTED_CASES = list(product(CALLERS, ("idle", "catches"), (2, 3)))
+NESTED_CASES_IN_CI = [("bash loop", "idle", 2), ("sh loop", "catches", 3)]
+
+
+@pytest.mark.parametrize(("caller", "arguments", "locks"), sample(NESTED_CASES, long=NESTED_CASES_IN_CI), ids=str)
+def test_ctrl_c_under_nested_locks(compare_at_terminal, caller, arguments, locks):
+    assert compare_at_terminal(caller, arguments, lambda terminal, _: terminal.type(CTRL_C), locks=locks)
+
+
+def test_sigint_from_timeout_does_not_end_the_calling_script(compare_at_terminal):
+    def expire(_, pid):
+        os.kill(os.getpgid(pid), signal.SIGALRM)
+
+    assert compare_at_terminal("sh loop", "idle", expire, inside=["timeout", "-s", "INT", "100"]) == ["1", "2", "0"]
+
+
+# The capability lets the other user read the interpreter and the sources, wherever they are.
+AS_OTHER_USER = ["setpriv", "--reuid=65534", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+
+
+@needs_root
+@pytest.mark.parametrize("outside", [AS_OTHER_USER, ["runuser", "-u", "root", "--", *AS_OTHER_USER]], ids=len)
+def test_ctrl_c_ends_a_script_that_the_wrapper_may_not_signal(compare_at_terminal, outside):
+    assert compare_at_terminal("sh loop", "idle", lambda terminal, _: terminal.type(CTRL_C), outside=outside) == ["130"]
+
+
+@needs_root
+def test_command_starts_in_the_foreground_below_runuser(compare_at_terminal):
+    def answer(terminal, _):
+        terminal.type("yes\n")
+
+    outside = ["runuser", "-u", "root", "--", *AS_OTHER_USER]
+    assert compare_at_terminal("shell", "prompts cautious", answer, outside=outside) == ["yes", "0"]
 
 
 def test_ctrl_backslash_ends_the_calling_loop(compare_at_terminal):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
-from tests.tools.lock.kit import LEFTOVERS, PATH, finish, is_running, pause, signal_watchdog
+from tests.tools.lock.kit import LEFTOVERS, PATH, finish, is_running, needs_root, pause, signal_watchdog
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -103,7 +103,7 @@ def test_report_to_a_closed_pipe_does_not_change_the_exit_code(wrappers):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.geteuid() != 0, reason="changing the user needs root")
+@needs_root
 def test_end_is_not_reported_while_a_descendant_of_another_user_lives(wrappers):
     script = f"setsid setpriv --reuid 65534 {STUBBORN} & wait"
     holder = wrappers.start("--", "sh", "-c", script, prefix=["setpriv", "--bounding-set", "-kill"])
@@ -112,3 +112,36 @@ def test_end_is_not_reported_while_a_descendant_of_another_user_lives(wrappers):
     assert "have survived SIGKILL" in holder.stderr.readline()
     os.kill(stray, signal.SIGKILL)
     assert "the command was ended" in holder.stderr.readline()
+
+
+def start_with_foreign_process(wrappers, launcher):
+    """Start a wrapper whose command has a child that it may not signal. Return the wrapper and that child's id."""
+    script = f"setpriv --reuid 65534 {launcher} {STUBBORN} & read line; kill -KILL $$"
+    prefix = ["env", "--default-signal", "setpriv", "--bounding-set", "-kill"]
+    holder = wrappers.start("--session-timeout", 6, "--", "sh", "-c", script, prefix=prefix)
+    return holder, read_pid(wrappers, holder)
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "event", sample([event for event in EVENTS if event not in ("SIGKILL", "SIGSTOP")], long=["SIGTERM"])
+)
+def test_daemon_of_another_user_is_named_and_left_running(wrappers, event):
+    holder, daemon = start_with_foreign_process(wrappers, "setsid")
+    EVENTS[event](wrappers, holder)
+    holder.wait(WITHIN_S)
+    assert holder.stderr.read().endswith(f"still run without the lock: pid {daemon} (sleep)\n")
+    assert (is_running(daemon), wrappers.contenders()) == (True, [])
+
+
+@needs_root
+@pytest.mark.parametrize("launcher", sample(["env", "timeout 100"], long=["timeout 100"]))
+def test_job_of_another_user_keeps_the_lock_until_a_further_signal(wrappers, launcher):
+    holder, job = start_with_foreign_process(wrappers, launcher)
+    holder.terminate()
+    assert f"`kill {holder.pid}` ends this wait" in holder.stderr.readline()
+    assert wrappers.run("--timeout", 7, "--", "true")[0] == 75
+    holder.terminate()
+    assert holder.wait(WITHIN_S) == 128 + signal.SIGTERM
+    assert "still run without the lock" in holder.stderr.readline()
+    assert (is_running(job), wrappers.contenders()) == (True, [])

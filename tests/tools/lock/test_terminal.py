@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from tests.kit.launcher import wait_until
 from tests.tools.lock.kit import PATH
 from tests.tools.lock.shell import CTRL_C, CTRL_Z, open_terminal
 from trioquorum.client.blocking import Lock
@@ -13,11 +14,12 @@ from trioquorum.client.blocking import Lock
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
 ECHO_LINES = 'while read line; do echo "got $line"; done'
+TERMINAL_USES = {"SIGTTIN": "read key </dev/tty", "SIGTTOU": "stty echo </dev/tty; read key </dev/tty"}
 
 
 @pytest.fixture
-def terminal(wrappers):
-    with open_terminal(wrappers) as terminal:
+def terminal(wrappers, tmp_path):
+    with open_terminal(wrappers, tmp_path) as terminal:
         yield terminal
 
 
@@ -51,6 +53,39 @@ def test_pipeline_keeps_the_terminal_if_the_command_does_not_use_it(terminal, pi
     terminal.expect("pager q")
     terminal.type(CTRL_C)
     terminal.expect_exit_code(130)
+
+
+@pytest.mark.parametrize("use", TERMINAL_USES)
+@pytest.mark.parametrize("ending", ["", "&"], ids=["foreground", "background"])
+def test_caller_that_uses_the_terminal_does_not_stop_the_wrapper(terminal, wrappers, tmp_path, use, ending):
+    job = terminal.command_line("touch started; until [ -e finish ]; do sleep 0.05; done; exit 3")
+    os.mkfifo(tmp_path / "ask")
+    caller = f'{job} </dev/tty & read go <ask; {TERMINAL_USES[use]}; wait $!; echo "$key $?"'
+    terminal.type(f"sh -c {shlex.quote(caller)} {ending}\n")
+    wait_until("the command starts", (tmp_path / "started").exists)
+    (tmp_path / "ask").write_text("\n")
+    terminal.expect("Stopped")
+    (tmp_path / "finish").touch()
+    assert wrappers.run("--timeout", 15, "--", "true")[0] == 0  # A stopped wrapper could not release the lock.
+    terminal.type("fg\nyes\n")
+    terminal.expect("yes 3")
+
+
+@pytest.mark.parametrize("use", TERMINAL_USES)
+def test_pager_gets_the_terminal_back_after_a_prompt(terminal, use):
+    pager = f'read line; {TERMINAL_USES[use]}; echo "pager $line $key"; exec cat'
+    terminal.type(f"{terminal.command_line('read it; echo $it; exec sleep 100')} | sh -c '{pager}'\nsecret\nq\n")
+    assert "Stopped" not in terminal.expect("pager secret q")
+    terminal.type(CTRL_C)
+    terminal.expect_exit_code(130)
+
+
+def test_shell_notices_a_pager_in_the_background(terminal):
+    pager = 'read line; read key </dev/tty; echo "pager $key"'
+    terminal.type(f"{terminal.command_line('echo; exec sleep 100')} | sh -c '{pager}' &\n")
+    terminal.expect("Stopped")
+    terminal.type("fg\nq\n")
+    terminal.expect("pager q")
 
 
 def test_suspended_waiter_continues_to_wait(terminal, wrappers):

@@ -3,6 +3,10 @@
 ``watchdog.py`` protects against a failure of the wrapper. This module protects against a failure of the watchdog: if
 ``GuardedCommand.run`` ends for any reason before the watchdog has finished, the wrapper kills the group itself.
 
+A process of another user survives SIGKILL. In the wrapper's session it is part of the job, so the wrapper keeps the
+lock until that process ends or the wrapper is told to stop. In another session it counts as a daemon, which may never
+end, so the wrapper waits for only one session timeout.
+
 The wrapper reaps every child of its process, as process 1 of a container must. It therefore needs the process to
 itself.
 """
@@ -21,11 +25,19 @@ import trio
 from trioquorum.client.lease import Lease
 from trioquorum.client.recipes.handles import LockHandle, get_hold
 from trioquorum.portable import signal_blocked
+from trioquorum.process.printable import printable
 from trioquorum.tools.lock import watchdog
 from trioquorum.tools.lock.group_probe import GroupProbe, all_signals_blocked
-from trioquorum.tools.lock.terminal import handle_suspension, is_interactive, signal_callers, suspend_wrapper
+from trioquorum.tools.lock.terminal import (
+    handle_suspension,
+    is_interactive,
+    sharing_terminal,
+    signal_callers,
+    suspend_wrapper,
+)
 from trioquorum.tools.lock.watchdog import (
     POLL_S,
+    STOP_SIGNALS,
     Channel,
     Message,
     adopt_orphans,
@@ -34,6 +46,7 @@ from trioquorum.tools.lock.watchdog import (
     pass_terminal,
     read_proc,
     signal_group,
+    signal_process,
     undo_locale_coercion,
 )
 
@@ -66,6 +79,9 @@ class GuardedCommand:
         """True if processes outlived the command, and had to be ended."""
         self.has_received_sigint = False
         """True if the wrapper or the terminal has sent SIGINT to the command."""
+        self.survivors = ""
+        """A description of the processes that have survived SIGKILL and were left running, if there are any."""
+        self._survivor_wait: trio.CancelScope | None = None
         self._probe = probe
         self._has_other_children = has_other_children
         self._trio_token = trio.lowlevel.current_trio_token()
@@ -92,7 +108,9 @@ class GuardedCommand:
     def forward_signal(self, number: int) -> None:
         """Send a signal to the command or its group, or prevent the start. A signal handler may call this."""
         self.has_received_sigint |= number == signal.SIGINT
-        if number not in (signal.SIGTSTP, signal.SIGCONT):
+        if self._survivor_wait is not None and signal.Signals(number).name in STOP_SIGNALS:
+            self._trio_token.run_sync_soon(self._survivor_wait.cancel)
+        elif number not in (signal.SIGTSTP, signal.SIGCONT):
             self._channel.send(Message.SIGNAL, number, self._probe.has_received(number))
             self._trio_token.run_sync_soon(self._probe.reset, idempotent=True)
         elif number == signal.SIGTSTP and not self.is_requested:
@@ -106,25 +124,26 @@ class GuardedCommand:
         await self._wait_until(lambda: not self.has_watchdog)
 
     async def run(self, lease: Lease, handle: LockHandle) -> None:
-        """Run the command under a lock. Even if it is cancelled, this returns only when the group is empty."""
+        """Run the command under a lock. Even if it is cancelled, this first ends the group and waits for it."""
 
         def send_lease() -> None:
             expires_at = 0.0 if get_hold(handle).reason else lease.expires_at  # The session may outlive the lock.
             self._send(Message.LEASE, expires_at, GRACE_FRACTION * lease.timeout_s)
 
         lease.on_change = send_lease
-        try:
-            await self._wait_until(lambda: lease.expires_at - lease.clock() > START_FRACTION * lease.timeout_s)
-            await trio.lowlevel.checkpoint_if_cancelled()
-            self.is_requested = True
-            send_lease()
-            self._send(Message.START, handle.fencing_token, is_interactive())
-            await self._supervise()
-        finally:
-            lease.on_change = lambda: None
-            if self.is_requested:
-                with trio.CancelScope(shield=True):
-                    await self._end_group(handle.fencing_token)
+        with sharing_terminal(lambda: self._group):
+            try:
+                await self._wait_until(lambda: lease.expires_at - lease.clock() > START_FRACTION * lease.timeout_s)
+                await trio.lowlevel.checkpoint_if_cancelled()
+                self.is_requested = True
+                send_lease()
+                self._send(Message.START, handle.fencing_token, is_interactive())
+                await self._supervise()
+            finally:
+                lease.on_change = lambda: None
+                if self.is_requested:
+                    with trio.CancelScope(shield=True):
+                        await self._end_group(handle.fencing_token, lease.timeout_s)
 
     async def _supervise(self) -> None:
         """Wait until the watchdog has finished or failed, and meanwhile give the command access to the terminal."""
@@ -143,8 +162,8 @@ class GuardedCommand:
             else:
                 self._suspended_by = None
 
-    async def _end_group(self, token: int) -> None:
-        """Kill the group unless the watchdog has finished, and wait until the group is empty."""
+    async def _end_group(self, token: int, daemon_timeout_s: float) -> None:
+        """Kill the group unless the watchdog has finished, and wait for its processes to end."""
         self._read_reports()  # The id of a group that has finished may belong to unrelated processes by now.
         if not self.is_finished:
             self._kill_group(token)
@@ -157,9 +176,25 @@ class GuardedCommand:
         with trio.move_on_after(KILL_WARNING_S) as waiting:
             await self._wait_empty(group, token)
         if waiting.cancelled_caught:
-            report(f"waiting for process group {group} and its descendants, of which some have survived SIGKILL")
-            await self._wait_empty(group, token)
+            await self._wait_for_survivors(group, token, daemon_timeout_s)
         pass_terminal(group, os.getpgrp())
+
+    async def _wait_for_survivors(self, group: int, token: int, daemon_timeout_s: float) -> None:
+        """Report the processes that have survived SIGKILL, wait for them, and record those that are left running."""
+        with trio.CancelScope() as self._survivor_wait:
+            if survivors := self._describe_survivors(group):
+                advice = f"`kill {os.getpid()}` ends this wait and leaves them running"
+                report(f"waiting for processes that have survived SIGKILL: {survivors}; {advice}")
+            with trio.move_on_after(daemon_timeout_s):
+                await self._wait_empty(group, token)
+            await self._wait_empty(group, token, is_awaited=lambda pid: not _is_foreign_daemon(pid))
+        self.survivors = self._describe_survivors(group)
+
+    def _describe_survivors(self, group: int) -> str:
+        parts = [f"process group {group}"] if signal_group(group, 0) else []
+        names = {pid: read_proc(str(pid), "comm").decode(errors="replace") for pid in sorted(self._killed_strays)}
+        parts += [f"pid {pid} ({printable(name.strip())})" for pid, name in names.items() if name]
+        return ", ".join(parts)
 
     def _kill_group(self, token: int) -> None:
         if self._group is not None and not self.is_finished:
@@ -173,17 +208,15 @@ class GuardedCommand:
         required_token = token if is_adopted and self._has_other_children else None
         self._killed_strays |= kill_strays(group, ancestor, required_token, spare_daemons=self._spares_daemons)
 
-    async def _wait_empty(self, group: int, token: int) -> None:
+    async def _wait_empty(self, group: int, token: int, is_awaited: Callable[[int], bool] = lambda _: True) -> None:
+        """Wait until the group is empty, and the strays that ``is_awaited`` selects have ended."""
         while signal_group(group, 0) or self._killed_strays:
             self._kill_strays(group, token)  # A process of another user survives SIGKILL, and may start more.
+            self._killed_strays = {pid for pid in self._killed_strays if read_proc(str(pid), "stat")}
+            if not signal_group(group, 0) and not any(map(is_awaited, self._killed_strays)):
+                return
             with trio.move_on_after(POLL_S):  # Only the exit of this process's own children is reported.
-                if signal_group(group, 0) or self._forget_ended_strays():
-                    await self._changed.wait()
-
-    def _forget_ended_strays(self) -> bool:
-        """Remove the strays that have ended from the record, and return whether any stray is left."""
-        self._killed_strays = {pid for pid in self._killed_strays if read_proc(str(pid), "stat")}
-        return bool(self._killed_strays)
+                await self._changed.wait()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -285,6 +318,13 @@ def report(line: str) -> None:
     if sys.stderr is not None:
         with suppress(OSError), signal_blocked(signal.SIGTTOU):
             os.write(2, f"trioquorum: {line}\n".encode(sys.stderr.encoding, "backslashreplace"))
+
+
+def _is_foreign_daemon(pid: int) -> bool:
+    """Return whether a process is in another session, and the wrapper may not signal it."""
+    with suppress(OSError):
+        return os.getsid(pid) != os.getsid(0) and not signal_process(pid, 0)
+    return False
 
 
 def _reap_ended_children() -> bool:

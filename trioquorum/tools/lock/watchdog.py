@@ -22,6 +22,7 @@ its descendants in other sessions are daemons that it meant to leave, so they do
 
 A terminal signals only its foreground group, but Ctrl-C must also reach the script that has called the wrapper. At a
 terminal, the watchdog therefore adds a *relay* process to the command's group, which reports the terminal's signals.
+Under nested locks, those signals come from the inner wrapper, which announces each one with ``RELAY_MARKER``.
 
 The watchdog exits when the group is empty or has been sent SIGKILL. It never blocks on the wrapper, and it keeps all
 signals but SIGCHLD blocked, so that a signal to every process of a service does not end it before the command.
@@ -58,6 +59,12 @@ STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGQUIT")
 
 JOB_CONTROL_SIGNALS: Final = ("SIGTSTP", "SIGCONT", "SIGWINCH")
 """The forwarded signals that end no process, and therefore do not prevent the start."""
+
+RELAY_MARKER: Final = "SIGURG"
+"""A wrapper sends this signal, which processes ignore by default, before it passes on a signal from the terminal.
+
+The relay must not report every signal from its own group, because ``timeout -s INT`` would then end the calling script.
+"""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -368,7 +375,9 @@ def _start_relay(channel: Channel, group: int, unused_descriptor: int) -> int:
                 number, is_from_terminal = signal.sigwait(numbers), read_foreground_group() == group
             else:
                 received = signal.sigwaitinfo(numbers)
-                number, is_from_terminal = received.si_signo, received.si_pid == 0
+                marker = signal.sigtimedwait([signal.Signals[RELAY_MARKER]], 0)
+                is_from_inner_wrapper = marker is not None and marker.si_pid == received.si_pid
+                number, is_from_terminal = received.si_signo, received.si_pid == 0 or is_from_inner_wrapper
             if number == signal.SIGALRM:
                 break
             if is_from_terminal:

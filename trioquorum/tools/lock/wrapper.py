@@ -1,7 +1,8 @@
 """The wrapper process of ``trioquorum lock``: it waits for the lock, runs the command, and chooses the exit code.
 
 The command runs inside the block of an ordinary ``Lock``. A loss of the lock cancels that block, and the block does not
-end before the command's process group is empty (``command.py``), so the lock is never released early.
+end before the command's process group is empty (``command.py``), so the lock is not released early. The only
+exception is a process that survives SIGKILL.
 
 With a period, the wrapper takes a ``TimedLease`` only once it holds the lock. Otherwise a wrapper that never gets the
 lock would use up the period. A waiting wrapper watches the lease, and leaves as soon as another one has started.
@@ -92,7 +93,11 @@ async def run_job(
         wrapper = Wrapper(job, command)
         with _handling_signals(wrapper.on_signal):
             await wrapper.run(connection, identities)
-    return wrapper.decide_outcome()
+    outcome = wrapper.decide_outcome()
+    if command.survivors:
+        warning = f"these processes could not be killed, and still run without the lock: {command.survivors}"
+        return outcome._replace(reason=f"{outcome.reason}; but {warning}" if outcome.reason else warning)
+    return outcome
 
 
 class Wrapper:
