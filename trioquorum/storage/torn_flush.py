@@ -12,6 +12,9 @@ So the log is cut only if no other file refers to a transaction after the hole, 
 
 Any other hole counts as damage. If a power failure can explain it, the remedy is ``log truncate``, because a restore
 would lose more. ``TxnLog.recover`` is the only caller, both in the server and in the offline commands.
+
+A sector of zeros in a stored value looks like a hole too, so other damage to that record is judged by the same rules.
+With ``force_sync`` off, this can cut records that no file reports as flushed. The quarantine keeps a copy of them.
 """
 
 from enum import Enum, auto
