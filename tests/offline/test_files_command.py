@@ -365,9 +365,8 @@ def agree(directory: Directory, outcome: Outcome, reports: list[FileReport], nam
     if outcome.what == "refused":
         assert problems, outcome.message
     elif read > newest or newest == 0:
-        # A server takes an empty last file for a crash. Without side files, verification cannot confirm that.
-        is_empty = not reports[-1].bytes_used
-        assert [problem.partition(",")[0] for problem in problems] == ["the file is empty"] * is_empty, outcome
+        assert not problems, outcome
+        assert ("the file is empty" in reports[-1].note) == (not reports[-1].bytes_used)
         assert reports[-1].torn == outcome.torn
         assert max(report.last_zxid for report in reports) in (outcome.last_zxid, 0)
     if outcome.torn:

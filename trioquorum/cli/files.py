@@ -163,8 +163,6 @@ def _advise(layout: "Layout", problem: "Loss | None", reports: list["FileReport"
     advice = "Restore a backup" if is_alone else _RESYNC_ADVICE
     if problem is not None and problem.kind is LossKind.UNKNOWN_SOURCE:
         advice = f"{problem}; {Remedy.REMOVE_FOREIGN_FILES.text()}"
-    elif not problem and reports[-1].problem and reports[-1].is_empty:
-        advice = f"If the server crashed, remove {reports[-1].file}; otherwise restore it"
     elif trio.run(is_repaired_by_purge, layout):
         command = f"trioquorum purge {layout.as_arguments()} --keep 1"
         advice = (

@@ -317,13 +317,24 @@ def test_verify_accepts_the_gap_before_a_snapshot_from_the_leader():
 
 
 @pytest.mark.parametrize("content", [b"", b"ZKLG", bytes(100)], ids=len)
-def test_verify_accepts_an_empty_log_only_if_side_files_show_no_loss(content):
+def test_verify_accepts_an_empty_newest_log(content):
     with directory_with(own_files(alone=True) | {"log.9": content}) as data_dir:
-        assert run_command("log", "verify", data_dir / "version-2/log.9")[0] == 10
+        assert run_command("log", "verify", data_dir / "version-2/log.9")[0] == 0
         code, out, _ = run_command("log", "verify", data_dir)
-        assert (code, "is empty" in out) == (0, True)
+        assert (code, "is empty" in out, "content was lost" in out) == (0, True, False)
         for name in ("origin", "complete"):
             (data_dir / "version-2" / name).unlink()
+        code, out, _ = run_command("log", "verify", data_dir)
+        assert (code, "is empty" in out, "content was lost" in out) == (0, True, True)
+
+
+def test_verify_rejects_an_empty_log_that_is_not_the_newest():
+    with directory_with(own_files(alone=True) | {"log.9": b"", "log.a": b""}) as data_dir:
+        assert run_command("log", "verify", data_dir / "version-2/log.9")[0] == 10
+
+
+def test_verify_rejects_an_empty_newest_log_if_side_files_show_a_loss():
+    with directory_with(own_files(alone=True) | {"log.9": b"", "complete": b'{"zxid":"9"}'}) as data_dir:
         assert run_command("log", "verify", data_dir)[0] == 10
 
 
