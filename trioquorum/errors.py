@@ -71,7 +71,7 @@ class TrioquorumError(Exception):
 
 
 class LocalProtocolError(TrioquorumError):
-    """This process tried to send something that the protocol forbids, which is a bug in trioquorum."""
+    """This process tried to send something that the protocol forbids, such as a request above the size limit."""
 
 
 class PeerProtocolError(TrioquorumError):
