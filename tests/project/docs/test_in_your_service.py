@@ -184,6 +184,12 @@ def test_embedded_cluster(start, tmp_path):
     wait_until("the probe fails without a quorum", lambda: not is_ready(), WITHIN_S)
 
 
+@pytest.mark.parametrize("program", ["with_a_thread.py", "on_trio.py"])
+def test_single_embedded_server(program, start, tmp_path):
+    assert start("-W", "error", program).wait(WITHIN_S) == 0
+    assert any(b"/app" in log.read_bytes() for log in (tmp_path / "zookeeper-data").rglob("log.*"))
+
+
 GEVENT = {
     "blocking client": "from trioquorum.client.blocking import Client; Client().start()",
     "server": "import trioquorum; trioquorum.Server('data', '127.0.0.1:0').start()",
