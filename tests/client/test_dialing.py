@@ -146,6 +146,22 @@ def test_failure_describes_the_server_that_responded(order, dial, text):
     run("trio", main)
 
 
+@pytest.mark.parametrize("late_timers", [0, 1, 4])
+async def test_probes_wait_until_a_timer_fires_on_time(late_timers, autojump_clock):
+    probes = []
+
+    async def witness():
+        probes.append(anyio.current_time())
+        await is_down()
+
+    async with connect(is_silent, witness, wait=False):
+        for _ in range(late_timers):
+            await anyio.sleep(0.4)
+            autojump_clock.jump(0.3)
+        await anyio.sleep(0.6)
+        assert probes == pytest.approx([0.7 * late_timers + 0.5])
+
+
 def test_failure_forgets_the_response_of_a_server_that_has_gone_down():
     async def main():
         behaviour = has_no_quorum

@@ -243,3 +243,24 @@ async def test_holders_wait_for_a_leader_whose_renewals_are_known_to_be_slow(rou
         assert [handle.lost for handle in handles] == [False] * len(holders)
         it.repair()
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen"])
+@freezable
+async def test_holders_do_not_wait_on_the_dead_leader_after_a_slow_election(fault):
+    async with open_machines() as it:
+        for peer in it.ensemble.peers.values():
+            peer.disk.flush_latency_s = 0.4
+        assert await lose_locks(it, fault, "", 0.5) == []
+
+
+@freezable
+async def test_holder_reaches_a_distant_server_if_the_near_one_has_no_leader():
+    async with open_machines() as it:
+        it.fail(near := it.followers[0], "cut off")
+        await trio.sleep(15)
+        async with it.ensemble.client(it.leader, near) as client, Lock(client, "/lock") as handle:
+            it.network.delay(CLIENT_NODE, node_name(it.leader), 0.3)
+            it.network.break_links(CLIENT_NODE, node_name(it.leader))
+            await trio.sleep(20)
+            assert not handle.lost

@@ -13,7 +13,7 @@ from typing import Final
 
 import anyio
 
-from trioquorum.client.probes import Dial, is_responsive
+from trioquorum.client.probes import Dial, is_responsive, query_served_zxid
 
 PROBE_DELAY_S: Final = 0.5
 SHORT_ATTEMPT_S: Final = 0.8
@@ -23,7 +23,18 @@ RESPONSE_MARGIN: Final = 3
 """A server gets this multiple of a response time that the client has just measured."""
 
 SHORT_ATTEMPTS_IN_A_ROW: Final = 2
-"""The next attempt is not shortened, because the only server with a leader may be much slower than the witnesses."""
+"""The next attempt is a long one, because the only server with a leader may be much slower than the witnesses.
+
+While a lease is running out, that attempt is shortened too as soon as a witness has a leader.
+"""
+
+TIMER_LAG_S_MAX: Final = 0.05
+"""A timer that is later than this shows that the client's own process is slow. Probes would only add to its load."""
+
+
+def is_long_attempt(timeouts: int) -> bool:
+    """Return whether a server that has timed out this many times in a row is due for a long attempt."""
+    return timeouts % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW
 
 
 def choose_witnesses(dials: Sequence[Dial], index: int, timeouts: Counter[int]) -> list[Dial]:
@@ -31,14 +42,27 @@ def choose_witnesses(dials: Sequence[Dial], index: int, timeouts: Counter[int]) 
 
     A server that has timed out is no witness, because it may answer probes while it cannot establish a session.
     """
-    if timeouts[index] % (SHORT_ATTEMPTS_IN_A_ROW + 1) == SHORT_ATTEMPTS_IN_A_ROW:
-        return []
     others = [*range(index + 1, len(dials)), *range(index)]
     return [dials[other] for other in others if not timeouts[other]][: len(dials) // 2]
 
 
+async def wait_until_probe_due() -> None:
+    """Sleep for ``PROBE_DELAY_S``, and repeat that until the timer fires on time."""
+    while True:
+        due = anyio.current_time() + PROBE_DELAY_S
+        await anyio.sleep(PROBE_DELAY_S)
+        if anyio.current_time() <= due + TIMER_LAG_S_MAX:
+            return
+
+
+async def wait_for_leader(attempt: anyio.CancelScope, witness: Dial) -> None:
+    """Wait until ``witness`` has a leader, or ``attempt`` has completed its handshake."""
+    while attempt.deadline < math.inf and await query_served_zxid(witness) is None:
+        await wait_until_probe_due()
+
+
 async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial) -> None:
-    """Time out ``attempt``, which began ``PROBE_DELAY_S`` ago, if ``witness`` answers a probe and ``server`` is silent.
+    """Time out the late ``attempt`` if ``witness`` answers a probe and ``server`` is silent.
 
     An attempt without a deadline has completed its handshake, and is left alone.
     """

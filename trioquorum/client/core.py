@@ -17,7 +17,7 @@ import msgspec
 
 from trioquorum.client.advice import add_refusal_advice
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
-from trioquorum.errors import Code, LocalProtocolError, PeerProtocolError, RequestFailed
+from trioquorum.errors import Code, LinkClosed, LocalProtocolError, PeerProtocolError, RequestFailed
 from trioquorum.limits import Limits
 from trioquorum.net.framing import FrameSplitter
 from trioquorum.wire.client import frame
@@ -90,9 +90,14 @@ class Core:
         self._output: list[bytes] = []
         self._output_sent: list[int] = []  # empty, or the number of bytes of the first frame that were sent
         self._is_pipelining = False
+        self._accepts_expiry = True
 
-    def hello(self) -> bytes:
-        """Start a new connection; return its first frame, which requests a new session or resumes the current one."""
+    def hello(self, *, accept_expiry: bool = True) -> bytes:
+        """Start a new connection; return its first frame, which requests a new session or resumes the current one.
+
+        Without ``accept_expiry``, a response that the session has expired raises ``LinkClosed`` and keeps the session.
+        """
+        self._accepts_expiry = accept_expiry
         self._handshaking = True
         self._exchange = None
         self._splitter = FrameSplitter(self._reply_bytes_max)
@@ -192,6 +197,8 @@ class Core:
         answer, end = ConnectResponse.decode_from(payload, 0)
         self._handshaking = False
         if answer.timeout_ms <= 0:
+            if not self._accepts_expiry:
+                raise LinkClosed("the server at the host's last address does not know the session; waiting for DNS")
             yield from self.end_session(State.EXPIRED)
             return
         # A resumed session may be granted another timeout, while a later leader applies the original one.

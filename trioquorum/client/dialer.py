@@ -7,6 +7,7 @@ import math
 import ssl
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Final
 
@@ -14,13 +15,20 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream, SocketAttribute
 
-from trioquorum.client.attempts import PROBE_DELAY_S, choose_witnesses, end_if_dead
+from trioquorum.client.attempts import (
+    choose_witnesses,
+    end_if_dead,
+    is_long_attempt,
+    wait_for_leader,
+    wait_until_probe_due,
+)
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.core import Request, State
 from trioquorum.client.dns_srv import SrvName
+from trioquorum.client.host_addresses import FallbackGuard
 from trioquorum.client.link import Link
 from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
-from trioquorum.client.servers import Server
+from trioquorum.client.servers import Server, find_fallback_guard, keep_resolved
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import background
 from trioquorum.errors import LinkClosed, first_cause, name_cause
@@ -72,7 +80,8 @@ class Dialer:
         return max(reversed(self._failures.values()), key=itemgetter(0), default=(0, self._last_failure))[1]
 
     def set_dials(self, dials: Sequence[Dial]) -> None:
-        """Use these servers from the next connection on."""
+        """Use these servers from the next connection on. Those that are already in use keep their last addresses."""
+        dials = [next((known for known in self.dials if known == dial), dial) for dial in dials]
         self.dials, self._next_index, self._failures = dials, 0, {}
 
     def move_to(self, dials: Sequence[Dial]) -> None:
@@ -114,6 +123,8 @@ class Dialer:
             index = self._next_index % len(self.dials)
             self.server = self.dials[index]
             self._next_index += 1
+            if isinstance(self.server, Server) and not session.core.session:
+                self.server.require_lookup()
             served = await self._connect_with_witnesses(self.server, index)
             self._log_end(served)
             # A connection that is dropped immediately counts as a failure.
@@ -135,7 +146,7 @@ class Dialer:
 
     async def _connect_with_witnesses(self, dial: Dial, index: int) -> bool:
         """Run ``_connect_once``, and end a late attempt early if its server is dead (``attempts.py``)."""
-        served = False
+        served, is_long = False, is_long_attempt(self._timeouts[index])
 
         async def connect() -> None:
             nonlocal served
@@ -143,10 +154,13 @@ class Dialer:
             tasks.cancel()
 
         async def probe(witness: Dial) -> None:
-            await anyio.sleep(PROBE_DELAY_S)
+            await wait_until_probe_due()
+            if is_long:
+                await wait_for_leader(self.attempt, witness)
             await end_if_dead(self.attempt, dial, witness)
 
-        if not (witnesses := choose_witnesses(self.dials, index, self._timeouts)):
+        witnesses = choose_witnesses(self.dials, index, self._timeouts)
+        if not witnesses or (is_long and not self._session.lease.needed):
             return await self._connect_once(dial, index)
         async with background() as tasks:
             tasks.start_soon(connect)
@@ -169,7 +183,7 @@ class Dialer:
                     try:
                         self.remote = stream.extra(SocketAttribute.remote_address, None)
                         with direct_io(stream) as direct:
-                            link = await self._handshake(direct)
+                            link = await self._handshake(direct, find_fallback_guard(stream))
                             if served := core.state.connected:
                                 await self._serve(link)
                     finally:
@@ -191,9 +205,13 @@ class Dialer:
                 await self._check_data_loss(dial)
         return served
 
-    async def _handshake(self, stream: ByteStream | DirectStream) -> Link:
+    async def _handshake(self, stream: ByteStream | DirectStream, guard: FallbackGuard | None) -> Link:
         link = Link(self._session, stream)
-        await link.handshake()
+        if guard is None:
+            await link.handshake()
+        else:
+            async with guard():
+                await link.handshake(accept_expiry=False)
         self.attempt.deadline, self._last_failure, self._failures = math.inf, "", {}
         return link
 
@@ -205,7 +223,8 @@ class Dialer:
             await link.serve(self.record_failure, self._probe_writable_servers)
         else:
             self._probe_ms = PROBE_MS_MIN
-            await link.serve(self.record_failure)
+            tasks = [partial(keep_resolved, lambda: self.dials)] if isinstance(self.server, Server) else []
+            await link.serve(self.record_failure, *tasks)
 
     async def _probe_writable_servers(self) -> None:
         """Probe the other servers with exponential backoff, and disconnect when one of them accepts writes."""

@@ -38,11 +38,11 @@ class Link:
         self._answered: list[Request[Any]] = []  # by the latest chunk; their tasks may not have resumed yet
         self._keep_alive_timer = anyio.CancelScope()
 
-    async def handshake(self) -> None:
-        """Create or resume the session, and return once the server has granted or ended it."""
+    async def handshake(self, *, accept_expiry: bool = True) -> None:
+        """Create or resume the session, and return once the server has granted or ended it (``Core.hello``)."""
         core = self._session.core
         self._session.handshake_sent_at = self._now()
-        await self._stream.send(core.hello())
+        await self._stream.send(core.hello(accept_expiry=accept_expiry))
         while core.state is State.CONNECTING:
             await self._receive_once()
             if output := core.pop_output():

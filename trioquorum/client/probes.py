@@ -49,16 +49,22 @@ class DataLossDetector:
 
     async def probe(self, index: int, dial: Dial, last_zxid: int) -> int | None:
         """Return the server's zxid if it is serving but has not reached ``last_zxid``, and None otherwise."""
-        status = read_srvr((await _send_word(dial, b"srvr", b"\nNode count")).decode(errors="replace"))
-        if status.role in ("standalone", "leader", "follower", "observer") and 0 <= status.zxid < last_zxid:
+        zxid = await query_served_zxid(dial)
+        if zxid is not None and zxid < last_zxid:
             self._behind_since.setdefault(index, anyio.current_time())
-            return status.zxid
+            return zxid
         self._behind_since.pop(index, None)
         return None
 
     def is_lost(self, index: int, timeout_s: float) -> bool:
         """Return whether the server has been behind for so long that the session cannot exist any more."""
         return anyio.current_time() - self._behind_since.get(index, math.inf) >= RESET_AFTER_TIMEOUTS * timeout_s
+
+
+async def query_served_zxid(dial: Dial) -> int | None:
+    """Return a server's zxid if its ``srvr`` response shows that it serves with a quorum, and None otherwise."""
+    status = read_srvr((await _send_word(dial, b"srvr", b"\nNode count")).decode(errors="replace"))
+    return status.zxid if status.role in ("standalone", "leader", "follower", "observer") and status.zxid >= 0 else None
 
 
 async def is_writable(dial: Dial) -> bool:
@@ -75,7 +81,7 @@ async def is_responsive(dial: Dial, timeout_s: float = PROBE_TIMEOUT_MS / 1000) 
     if not isinstance(dial, Server) or dial.tls is None:
         return bool(await _send_word(dial, b"isro", b"rw", timeout_s))
     with anyio.move_on_after(timeout_s), suppress(*LINK_ERRORS):
-        async with closing(await dial.without_tls()) as stream:
+        async with closing(await dial.connect_without_tls()) as stream:
             with suppress(*LINK_ERRORS):
                 await stream.send_eof()
                 await stream.receive()

@@ -3,10 +3,12 @@
 import re
 import secrets
 import ssl
-from collections.abc import Iterable
-from functools import cached_property, partial
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import nullcontext
+from functools import cached_property
 from ipaddress import ip_address
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import anyio
 import msgspec
@@ -14,16 +16,19 @@ from anyio.abc import ByteStream
 from anyio.streams.tls import TLSStream
 
 from trioquorum.client.chroot import Chroot
-from trioquorum.client.resolver import Lookup, resolve_host
+from trioquorum.client.host_addresses import REFRESH_AGE_S, FallbackGuard, HostAddresses
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import ConfigError
 
 CLIENT_PORT: Final = 2181
 PORT_MAX: Final = 0xFFFF
 NEXT_ADDRESS_DELAY_S: Final = 0.25  # before a host's next address is tried in parallel (RFC 8305)
+FIRST_REFRESH_S: Final = 1.0  # so that a short-lived client resolves only the server that it uses
 
 _ADDRESS: Final = re.compile(r"(?:tcp://)?(?:(\[[^]]*\]|[^:|]*):)?(\d+)")
 _WILDCARD_HOSTS: Final = frozenset(("", "0.0.0.0", "::", "0:0:0:0:0:0:0:0"))
+
+_FALLBACK_GUARDS: Final[WeakKeyDictionary[ByteStream, FallbackGuard]] = WeakKeyDictionary()
 
 
 class Server(msgspec.Struct, frozen=True, dict=True):
@@ -35,31 +40,64 @@ class Server(msgspec.Struct, frozen=True, dict=True):
 
     async def __call__(self) -> ByteStream:
         """Open a connection. It needs a thread of AnyIO's pool only if ``tls`` is of a subclass of ``SSLContext``."""
-        try:
-            addresses = [str(ip_address(self.host))]
-        except ValueError:
-            addresses = []
+        return await self._open(self.tls)
+
+    async def connect_without_tls(self) -> ByteStream:
+        """Open a connection that starts no TLS handshake."""
+        return await self._open(None)
+
+    async def _open(self, tls: ssl.SSLContext | None) -> ByteStream:
+        host = self._addresses
+        addresses, guard = ([str(ip_address(self.host))], None) if host is None else await host.resolve()
         streams: list[ByteStream] = []
         try:
-            await _connect_any(addresses or await self._lookup.result(), self.port, streams)
-            if self.tls is not None:
-                streams[0] = await TLSStream.wrap(streams[0], hostname=self.host, ssl_context=self.tls)
+            async with nullcontext() if guard is None else guard():
+                await _connect_any(addresses, self.port, streams)
+                if tls is not None:
+                    streams[0] = await TLSStream.wrap(streams[0], hostname=self.host, ssl_context=tls)
+            if guard is not None:
+                _FALLBACK_GUARDS[streams[0]] = guard
             return streams.pop(0)
         finally:
             for unused in streams:
                 await anyio.aclose_forcefully(unused)  # noqa: ASYNC102 - it never waits
 
-    @cached_property
-    def without_tls(self) -> "Server":
-        """The same address, for a connection that starts no TLS handshake."""
-        return Server(self.host, self.port)
+    def refresh_addresses(self) -> None:
+        """Resolve the host name in the background, unless that was done recently."""
+        if self._addresses is not None:
+            self._addresses.refresh()
+
+    def require_lookup(self) -> None:
+        """Make connections wait for DNS until the next ``refresh_addresses``, as those for a new session must."""
+        if self._addresses is not None:
+            self._addresses.require_lookup()
 
     @cached_property
-    def _lookup(self) -> Lookup[list[str]]:
-        return Lookup(partial(resolve_host, self.host))
+    def _addresses(self) -> HostAddresses | None:
+        try:
+            ip_address(self.host)
+        except ValueError:
+            return HostAddresses(self.host)
+        return None
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+async def keep_resolved(list_dials: Callable[[], Iterable[object]]) -> None:
+    """Keep the addresses of the servers among ``list_dials()`` current, so that a failover needs no DNS server."""
+    interval_s = FIRST_REFRESH_S
+    while True:
+        await anyio.sleep(interval_s)
+        for dial in list_dials():
+            if isinstance(dial, Server):
+                dial.refresh_addresses()
+        interval_s = min(2 * interval_s, REFRESH_AGE_S / 2)
+
+
+def find_fallback_guard(stream: ByteStream) -> FallbackGuard | None:
+    """Return the guard for the handshake on ``stream``, if a ``Server`` has opened it without an answer from DNS."""
+    return _FALLBACK_GUARDS.get(stream) if isinstance(stream, Hashable) and stream in _FALLBACK_GUARDS else None
 
 
 async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream]) -> None:

@@ -24,6 +24,7 @@ from trioquorum.client import Client, Connection, State, blocking
 from trioquorum.client.blocking.threads import SharedClient
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import NO_CHROOT
+from trioquorum.client.servers import keep_resolved
 from trioquorum.client.session import Session
 from trioquorum.client.tasks import loop_getter
 from trioquorum.config import ServerConfig, check
@@ -299,6 +300,7 @@ class Cluster:
             await call(host.start)
             async with connection as client:
                 dialer.session.lifecycle.go_on(close_on_failure)
+                dialer.session.lifecycle.go_on(partial(keep_resolved, dialer.list_remote_servers))
                 yield client
         finally:
             await call(host.stop)  # noqa: ASYNC102 - shielded; the handover has a timeout

@@ -30,7 +30,7 @@ class MemberDialer:
     def __init__(self, host: InstanceHost, *, may_leave_host: bool) -> None:
         self._host = host
         self._may_leave_host = may_leave_host
-        self._server = cache(Server)  # Each keeps its DNS lookup in flight across attempts.
+        self._server = cache(Server)  # Each keeps its addresses and its DNS lookup across attempts.
         self._rotation = secrets.randbelow(1 << 16)
         self._first_dial_at = math.inf
         self._local_attempt: anyio.CancelScope | None = None  # of the previous connection, if that was local
@@ -52,8 +52,20 @@ class MemberDialer:
         if not routes:
             return await self._connect(Server(LOOPBACK, self._host.port()))
         self._local_attempt, self._rotation = None, self._rotation + 1
-        member = parse_member(routes[self._rotation % len(routes)])
-        return await self._connect(self._server(member.host, member.port))
+        server = self._get_server(routes[self._rotation % len(routes)])
+        if not session.core.session:
+            server.require_lookup()
+        return await self._connect(server)
+
+    def list_remote_servers(self) -> list[Server]:
+        """Return the other members to which the session may have to move."""
+        status = self._host.status()
+        members = status.members if self._may_leave_host else ()
+        return [self._get_server(each.address) for each in members if each.voter and each.address != status.me]
+
+    def _get_server(self, address: str) -> Server:
+        member = parse_member(address)
+        return self._server(member.host, member.port)
 
     async def _connect(self, server: Server) -> ByteStream:
         self._chosen = {self.session.dialer.attempt: server}

@@ -1,0 +1,180 @@
+"""A session resumes at a host's last addresses while DNS is slow or fails, and still follows what DNS answers."""
+
+import socket
+import threading
+import time
+from collections import Counter
+
+import anyio
+import pytest
+
+import trioquorum
+from tests.client.kit import BACKENDS
+from tests.kit.launcher import free_ports
+from trioquorum.client import connect_tcp, dns_srv, host_addresses, servers
+from trioquorum.client.connector import use_members
+from trioquorum.client.servers import Server
+from trioquorum.errors import ConnectFailed, LinkClosed
+from trioquorum.testing import ZooKeeper
+
+pytestmark = pytest.mark.realtime
+
+HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2"
+
+
+class Dns:
+    """Resolves every name under ``.test`` to ``address``, unless it has a fault."""
+
+    def __init__(self):
+        self.address, self.fault, self.answered, self.released = HERE, None, Counter(), threading.Event()
+        self._getaddrinfo = socket.getaddrinfo
+
+    def __call__(self, host, *args, **options):
+        name = host.decode() if isinstance(host, bytes) else host or ""
+        if not name.endswith(".test"):
+            return self._getaddrinfo(host, *args, **options)
+        if self.fault == "hangs":
+            self.released.wait()
+        if self.fault in ("fails", "removed"):
+            raise socket.gaierror(socket.EAI_AGAIN if self.fault == "fails" else socket.EAI_NONAME, self.fault)
+        found = self._getaddrinfo(self.address, *args, **options)
+        self.answered[name] += threading.current_thread().name == "trioquorum DNS"
+        return found
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", fake := Dns())
+    monkeypatch.setattr(servers, "FIRST_REFRESH_S", 0.01)
+    yield fake
+    fake.released.set()
+
+
+async def wait_until(condition):
+    with anyio.fail_after(20):
+        while not condition():  # noqa: ASYNC110 - other threads change the condition
+            await anyio.sleep(0.01)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("source", ["connect string", "SRV records", "member list", "set_hosts"])
+def test_session_resumes_at_every_server_without_dns(server, dns, monkeypatch, source, fault, backend):
+    listed = [("a.test", server.port), ("b.test", server.port)]
+    hosts = ",".join(f"{host}:{port}" for host, port in listed)
+    monkeypatch.setattr(dns_srv, "resolve_srv", lambda _: listed)
+
+    async def main():
+        async with connect_tcp("dns-srv://all.test" if source == "SRV records" else hosts) as client:
+            session, dialer, used = client.session, client.shared_session.dialer, set()
+            await wait_until(lambda: len(dns.answered) == 2)
+            dns.fault = fault
+            if source == "set_hosts":
+                client.set_hosts(hosts)
+            elif source == "member list":
+                use_members(client.shared_session, [*listed, (HERE, server.port)])
+            with anyio.fail_after(20):
+                while not used >= {"a.test", "b.test"}:
+                    dialer.disconnect("the test moves the session")
+                    await client.retry(client.exists, "/")
+                    used.add(dialer.server.host)
+            assert client.session == session
+
+    anyio.run(main, backend=backend)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("change", ["moved", "removed"])
+@pytest.mark.parametrize("lookup", ["fast", "slow"])
+def test_attempt_follows_the_answer_of_its_lookup(server, dns, monkeypatch, lookup, change, backend):
+    connect_address, tried = anyio.connect_tcp, []
+    answer = "removed" if change == "removed" else None
+
+    async def connect_unless_old(host, port):
+        tried.append(host)
+        if host == HERE:
+            dns.fault = answer
+            dns.released.set()
+            await anyio.sleep_forever()
+        return await connect_address(HERE, port)
+
+    async def main():
+        dial = Server("a.test", server.port)
+        await (await dial()).aclose()
+        monkeypatch.setattr(anyio, "connect_tcp", connect_unless_old)
+        monkeypatch.setattr(host_addresses, "REFRESH_TIMEOUT_S", 20 if lookup == "fast" else 0)
+        dns.address, dns.fault = ELSEWHERE, answer if lookup == "fast" else "hangs"
+        if lookup == "slow":
+            with pytest.raises(LinkClosed, match="address has changed"):
+                await dial()
+        if change == "moved":
+            await (await dial()).aclose()
+        else:
+            with pytest.raises(OSError, match="removed"):
+                await dial()
+
+    anyio.run(main, backend=backend)
+    assert tried == [HERE] * (lookup == "slow") + [ELSEWHERE] * (change == "moved")
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
+    dial = Server("a.test", server.port)
+    await (await dial()).aclose()
+    dns.fault = fault
+    with pytest.raises(ConnectFailed):
+        await trioquorum.client.connect(dial, connect_timeout_ms=400).start()
+
+
+async def test_addresses_are_refreshed_while_the_client_is_connected(server, dns, monkeypatch):
+    monkeypatch.setattr(host_addresses, "REFRESH_AGE_S", 0)
+    async with connect_tcp(f"a.test:{server.port}"):
+        await wait_until(lambda: dns.answered["a.test"] >= 3)
+
+
+async def test_embedded_client_resolves_the_other_members_in_advance(dns, tmp_path):
+    members = [f"{name}.test:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
+    first, second = (trioquorum.cluster(members[at], members, tmp_path / str(at), secret="s" * 32) for at in (0, 1))
+    async with first, second:
+        await wait_until(lambda: dns.answered["a.test"] and dns.answered["b.test"])
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("successor", ["ensemble", "silent"])
+def test_session_survives_the_reuse_of_an_old_address(server, dns, monkeypatch, successor, fault, backend):
+    connect_address, ports, reached = anyio.connect_tcp, {HERE: server.port, ELSEWHERE: server.port}, []
+
+    async def connect_by_table(host, _):
+        stream = await connect_address(HERE, ports[host])
+        reached.append(host)
+        return stream
+
+    async def main():
+        async with connect_tcp("a.test") as client:
+            session, shared = client.session, client.shared_session
+            shared.dialer.server.refresh_addresses()
+            shared.core.last_zxid = 0  # The other ensemble answers only a client that is not ahead of it.
+            ports[HERE] = other.port if successor == "ensemble" else silent.getsockname()[1]
+            dns.address, dns.fault = ELSEWHERE, fault
+            shared.dialer.disconnect("the server has moved")
+            await wait_until(lambda: len(reached) == 2)
+            await anyio.sleep(0.2)
+            dns.fault = None
+            dns.released.set()
+            await client.retry(client.exists, "/")
+            assert (client.session, reached[-1]) == (session, ELSEWHERE)
+
+    with ZooKeeper() as other, socket.create_server((HERE, 0)) as silent:
+        monkeypatch.setattr(anyio, "connect_tcp", connect_by_table)
+        anyio.run(main, backend=backend)
+
+
+async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **options: time.sleep(0.2) or dns(*args, **options))
+    async with connect_tcp(f"a.test:{server.port}") as client:
+        session, shared = client.session, client.shared_session
+        shared.dialer.server.refresh_addresses()
+        shared.core.password = bytes(16)  # The server answers as for an expired session.
+        shared.dialer.disconnect("the test moves the session")
+        await wait_until(lambda: client.session not in (0, session))

@@ -1,0 +1,105 @@
+"""The last addresses of a host name, at which a session resumes while DNS is slow or fails.
+
+A failed machine may take a DNS server with it, and a lease ends before the resolver has tried the next one. But an old
+address may belong to another ensemble by now. That ensemble cannot resume the session, so resuming is safe. It would
+report the session as expired and grant a new one, so both of these need an address that DNS has just returned.
+"""
+
+import socket
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future  # noqa: TID251 - DNS lookups run in threads
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import Final
+
+import anyio
+
+from trioquorum.client.clock import elapsed_s
+from trioquorum.client.resolver import Lookup, resolve_host, wait_done
+from trioquorum.client.tasks import task_group
+from trioquorum.errors import LinkClosed
+
+REFRESH_TIMEOUT_S: Final = 0.1
+"""The age of a lookup from which a connection uses the host's last addresses."""
+
+RETRY_DELAY_S: Final = 0.5
+"""The delay before a failed lookup is repeated, while an attempt is still waiting at the last addresses."""
+
+REFRESH_AGE_S: Final = 60.0
+"""The age from which a connected client resolves a host again."""
+
+_NO_SUCH_HOST: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+
+FallbackGuard = Callable[[], AbstractAsyncContextManager[None]]
+"""Wraps a step of connecting to last addresses, and raises ``LinkClosed`` once DNS shows that they are outdated."""
+
+
+class HostAddresses:
+    """Resolves one host name, and keeps the result until DNS returns another or answers that the name is unknown."""
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._last: list[str] = []
+        self._may_fall_back = True
+        self._lookup = Lookup(self._query)
+
+    def _query(self) -> list[str]:
+        """Resolve the host in the lookup's thread, so that the result counts even if no caller waits any more."""
+        try:
+            self._last = found = resolve_host(self._host)
+        except socket.gaierror as error:
+            if error.errno in _NO_SUCH_HOST:
+                self._last = []
+            raise
+        return found
+
+    def refresh(self) -> None:
+        """Allow the use of the last addresses, and start a lookup in the background if they are missing or old."""
+        self._may_fall_back = True
+        if not self._last or elapsed_s() >= self._lookup.started_at + REFRESH_AGE_S:
+            self._lookup.start(keep_result=False)
+
+    def require_lookup(self) -> None:
+        """Make ``resolve`` wait for DNS until the next call of ``refresh``."""
+        self._may_fall_back = False
+
+    async def resolve(self) -> tuple[list[str], FallbackGuard | None]:
+        """Return the host's addresses. If the lookup is slow or fails, return the last ones together with a guard.
+
+        Raises:
+            OSError: the lookup has failed, and there are no addresses to fall back on.
+        """
+        if not (self._may_fall_back and (previous := self._last)):
+            return await self._lookup.result(), None
+        run = self._lookup.start(keep_result=False)
+        with anyio.move_on_after(max(0.0, self._lookup.started_at + REFRESH_TIMEOUT_S - elapsed_s())):
+            await wait_done(run)
+        if run.done() and (run.exception() is None or not self._last):
+            return run.result(), None
+        return previous, partial(self._guard, previous, run)
+
+    @asynccontextmanager
+    async def _guard(self, used: list[str], run: Future[list[str]]) -> AsyncIterator[None]:
+        """Implement ``FallbackGuard``. The block raises ``LinkClosed`` if its server does not know the session."""
+
+        async def cancel_if_outdated() -> None:
+            await wait_done(latest := run)
+            while latest.exception() is not None and self._last:
+                await anyio.sleep(RETRY_DELAY_S)
+                await wait_done(latest := self._lookup.start(keep_result=False))
+            if not set(used) <= set(self._last):
+                tasks.cancel_scope.cancel()
+
+        is_complete = False
+        try:
+            async with task_group() as tasks:
+                tasks.start_soon(cancel_if_outdated)
+                yield
+                is_complete = True
+                tasks.cancel_scope.cancel()
+            if not is_complete:
+                raise LinkClosed("the host's address has changed")
+        except LinkClosed:
+            self.require_lookup()
+            self._lookup.keep_result()
+            raise
