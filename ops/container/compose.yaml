@@ -1,5 +1,5 @@
 # Three peers on one machine: podman-compose -f ops/container/compose.yaml up
-# Clients connect to localhost:2181, :2182 and :2183.
+# Clients connect to localhost:2181,localhost:2182,localhost:2183
 x-peer: &peer
   image: trioquorum
   build:

@@ -1,7 +1,9 @@
-# Three peers, each with a disk of its own; clients connect to zookeeper:2181. kubectl apply -f ops/container/kubernetes.yaml
+# Three peers, each with a disk of its own: kubectl apply -f ops/container/kubernetes.yaml
+# Clients connect to zookeeper-0.zookeeper-peers:2181,zookeeper-1.zookeeper-peers:2181,zookeeper-2.zookeeper-peers:2181
 # Warning: `kubectl delete -f` also deletes the backups; see the PersistentVolumeClaim below.
 apiVersion: v1
 kind: Service
+# One load-balanced address, for commands that can be repeated. Its clients can lose their locks when a node fails.
 metadata: {name: zookeeper}
 spec:
   selector: {app: zookeeper}
@@ -14,7 +16,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true # Peers find each other before any of them serves.
   selector: {app: zookeeper}
-  ports: [{name: quorum, port: 2888}, {name: election, port: 3888}]
+  ports: [{name: client, port: 2181}, {name: quorum, port: 2888}, {name: election, port: 3888}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -119,7 +121,12 @@ spec:
               image: localhost/trioquorum:latest
               imagePullPolicy: IfNotPresent
               # The log begins with the names of the earlier backups, even if this one fails.
-              command: ["/bin/sh", "-c", "ls /backups; exec trioquorum backup /backups --keep 48 --ensemble zookeeper:2181"]
+              command:
+                - /bin/sh
+                - -c
+                - >-
+                  ls /backups; exec trioquorum backup /backups --keep 48 --ensemble
+                  zookeeper-0.zookeeper-peers:2181,zookeeper-1.zookeeper-peers:2181,zookeeper-2.zookeeper-peers:2181
               securityContext:
                 readOnlyRootFilesystem: true
                 allowPrivilegeEscalation: false

@@ -2,6 +2,7 @@
 
 import ast
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -308,3 +309,10 @@ def test_entrypoint_refuses_an_empty_variable(tmp_path, name):
     done = subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr.partition(";")[0]) == (2, f"entrypoint: {name} is empty")
     assert not list((tmp_path / "data").iterdir())
+
+
+@pytest.mark.parametrize("file", ["docs/containers.md", "container/kubernetes.yaml"])
+def test_kubernetes_clients_are_given_every_server(file):
+    names = re.findall(r"server\.\d+=([\w.-]+):", (OPS / "container/kubernetes.yaml").read_text())
+    assert len(names) == 3
+    assert ",".join(f"{name}:2181" for name in names) in (OPS / file).read_text()
