@@ -35,7 +35,9 @@ class Audience:
         self.former: object = None
         self.mesh = self
 
-    def set_configs(self, committed: QuorumConfig, last_seen: QuorumConfig, former: object, *, restored: bool) -> None:
+    def set_configs(
+        self, committed: QuorumConfig, last_seen: QuorumConfig, former: object, *, restored: object
+    ) -> None:
         self.votes_by = [committed.version, last_seen.version]
         self.former = former
 

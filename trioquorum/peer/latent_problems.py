@@ -12,8 +12,10 @@ import trio
 
 from trioquorum.events import PortBlocked
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.election_links import ElectionMesh, listen
+from trioquorum.peer.electing import ElectionDriver
+from trioquorum.peer.election_links import listen
 from trioquorum.server.client_ports import ClientPorts
+from trioquorum.zab.second_leader import TWO_LEADERS
 
 PROBE_INTERVAL_S: Final = 5.0
 
@@ -21,15 +23,17 @@ PROBE_INTERVAL_S: Final = 5.0
 class ProblemMonitor:
     """The latent problems of one member of an ensemble."""
 
-    def __init__(self, context: PeerContext, mesh: ElectionMesh, ports: ClientPorts) -> None:
+    def __init__(self, context: PeerContext, elections: ElectionDriver, ports: ClientPorts) -> None:
         self._context = context
-        self._mesh = mesh
+        self._elections = elections
         self._ports = ports
         self._blocked: PortBlocked | None = None  # the quorum port, according to this role's last probe
 
     def describe(self) -> Iterator[str]:
         """Yield one line for each current problem."""
         members = self._context.members
+        if (second := self._elections.find_second_leader()) is not None:
+            yield f"{TWO_LEADERS}: {second.reason}"
         if members.files.ignores_files(members.committed):
             yield (
                 "ignores the servers in its configuration file, because reconfiguration "
@@ -38,7 +42,7 @@ class ProblemMonitor:
             )
         if plain_port := members.files.describe_plain_port(members.addresses.my_client_addresses(), members.committed):
             yield plain_port
-        if not self._mesh.is_listening:
+        if not self._elections.mesh.is_listening:
             yield f"cannot bind its election port {members.addresses.my_election_address()}"
         for address in itertools.filterfalse(self._ports.is_bound, members.addresses.my_client_addresses()):
             yield f"cannot bind its client port {address}"

@@ -23,6 +23,13 @@ class PeerState(IntEnum):
     OBSERVING = 3
 
 
+class RestoredData(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Identifies a voter's restore or recovery. ``served_epoch`` is its last epoch since then, or 0 if it had none."""
+
+    cluster_id: _Long = 0
+    served_epoch: _Long = 0
+
+
 class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A trioquorum voter's report of its own connectivity and history, independent of its vote.
 
@@ -32,7 +39,8 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     that name each other as ``partner`` are about to transfer history to the one that is quorum-connected but has the
     older history. To measure the round-trip time, a voter sends a number in ``asks``, which is echoed in ``answers``.
     A voter that has left a silent leader reports in ``grace_ms`` how long that leader may still answer its clients.
-    ``restored`` means that the sender uses a reconfiguration from before its own restore or recovery (§19).
+    ``restored`` means that the sender uses a reconfiguration from before its own restore or recovery (§19), which
+    ``restored_data`` identifies. ``established`` means that the sender serves under the leader in its vote.
     """
 
     receives: tuple[_Long, ...]
@@ -46,6 +54,8 @@ class Connectivity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     answers: _Long = 0
     grace_ms: _Long = 0
     restored: bool = False
+    restored_data: RestoredData | None = None
+    established: bool = False
 
 
 class Notification(msgspec.Struct, array_like=True, frozen=True, gc=False):

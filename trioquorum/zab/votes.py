@@ -6,7 +6,7 @@ from typing import Final, Self
 import msgspec
 
 from trioquorum.events import Event
-from trioquorum.wire.election import Notification, PeerState
+from trioquorum.wire.election import Notification, PeerState, RestoredData
 
 NO_VOTE: Final = -(1 << 63)
 """Leader, zxid and epoch in the vote of a non-voter."""
@@ -90,7 +90,7 @@ class ReportLooking(msgspec.Struct, frozen=True):
 class NewerConfigSeen(msgspec.Struct, frozen=True):
     """Report that a peer has a newer configuration than the one committed at this peer.
 
-    ``led_epoch`` is the sender's epoch if it leads, and otherwise 0. ``restored`` is from its ``Connectivity``.
+    ``led_epoch`` is the sender's epoch if it leads, and otherwise 0. The last two fields are from its ``Connectivity``.
     """
 
     sid: int
@@ -98,6 +98,7 @@ class NewerConfigSeen(msgspec.Struct, frozen=True):
     text: str
     led_epoch: int = 0
     restored: bool = False
+    restored_data: RestoredData | None = None
 
 
 class ServerListSeen(msgspec.Struct, frozen=True):

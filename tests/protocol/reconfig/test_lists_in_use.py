@@ -4,11 +4,13 @@ import pytest
 import trio
 from msgspec import structs
 
-from tests.protocol.reconfig.fleet import open_fleet
+from tests.protocol.reconfig.fleet import WALL_OFFSET_MS, open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
 from trioquorum.events import LinkRefused
 from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.testing.peer import WALL_CLOCK_START_MS
+from trioquorum.tools.backup import restoring
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +121,67 @@ async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, ha
         assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
         await fleet.stop(3)
         await fleet.write()
+
+
+@pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
+@pytest.mark.parametrize(
+    ("backup", "missed"),
+    [("same", "stopped"), ("same", "running"), ("other", "stopped"), ("other", "running"), ("other", "never started")],
+)
+async def test_list_of_a_member_from_an_earlier_restore_is_ignored(
+    backup, missed, has_served, autojump_clock, monkeypatch
+):
+    async with open_fleet() as fleet:
+        monkeypatch.setattr(
+            restoring, "wall_clock_ms", lambda: WALL_CLOCK_START_MS + WALL_OFFSET_MS + int(trio.current_time() * 1000)
+        )
+        await grow_to_five(fleet)
+        sources = {"other": files_of(fleet.machine(1))}
+        await fleet.write()
+        await fleet.stop()
+        if backup == "other":
+            fleet.acknowledged.pop()
+        sources["same"] = files_of(fleet.machine(1))
+        await restore_on(fleet, *fleet.members)
+        fleet.distribute(version=fleet.reconfigured_at)
+        if missed != "never started":
+            await start_in_turn(fleet, (1, 2, 3))
+            await fleet.stop(*((1, 2) if missed == "running" else (1, 2, 3)))
+        await trio.sleep(60)
+        fleet.retire(4, 5)
+        for sid in (1, 2):
+            fleet.machine(sid).disk = MemoryDisk(await restored(sources[backup]))
+            if has_served:
+                fleet.ensemble.network.cut(fleet.machine(sid).node, fleet.machine(3).node)
+        fleet.distribute(1, 2)
+        await start_in_turn(fleet, (1, 2) if missed == "running" else (3, 1, 2))
+        fleet.ensemble.network.heal_all()
+        await trio.sleep(90)
+        assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
+        await fleet.stop(3)
+        await fleet.write()
+
+
+def find_reporters(fleet):
+    return {it.peer for it in fleet.ensemble.trace if it.event.__struct_config__.tag == "second_leader"}
+
+
+@pytest.mark.parametrize("reconfig_enabled", [False, True])
+@pytest.mark.parametrize("order", [[(3, 4, 5), (1, 2)], [(1, 2), (4, 5, 3)]], ids=str)
+async def test_two_leaders_are_logged_with_a_remedy_that_works(order, reconfig_enabled, autojump_clock):
+    async with open_fleet() as fleet:
+        entries = await grow_to_five(fleet)
+        fleet.reconfig_enabled = reconfig_enabled
+        await restore_on(fleet, *fleet.members)
+        fleet.give_up_reconfigurations()
+        fleet.distribute(1, 2, listed=entries[:3])
+        assert not find_reporters(fleet)
+        await start_in_turn(fleet, *order)
+        await trio.sleep(60)
+        assert find_reporters(fleet) >= {1, 2, 3}
+        await fleet.stop(1, 2)
+        for sid in (1, 2):
+            fleet.machine(sid).disk = MemoryDisk(await resynced(files_of(fleet.machine(sid))))
+        fleet.distribute()
+        await fleet.start(1, 2)
+        await fleet.check()

@@ -120,6 +120,7 @@ const SENTENCES = {
   id_claimed_twice: (fact) => `two servers claim to be peer ${fact.peer}: ${fact.addresses.join(" and ")}`,
   frame_dropped: (fact) => `dropped a frame of peer ${fact.peer} (${fact.kind}): ${fact.reason}`,
   own_name_is_loopback: (fact) => `is listed as ${fact.host}, which is ${fact.address} here: ${fact.reason}`,
+  second_leader: (fact) => `sees a second leader: ${fact.reason}`,
   port_blocked: (fact) => `cannot bind ${fact.address} for ${fact.kind}, and is retrying: ${fact.reason}`,
   learner_syncing: syncing,
   learner_sync_progress: (fact) =>
@@ -217,6 +218,7 @@ const WARNINGS = new Set([
   "id_claimed_twice",
   "frame_dropped",
   "port_blocked",
+  "second_leader",
   "own_name_is_loopback",
   "dynamic_file_not_written",
   "membership_kept",
@@ -303,6 +305,7 @@ export const GROUPS = [
       "id_claimed_twice",
       "frame_dropped",
       "port_blocked",
+      "second_leader",
       "own_name_is_loopback",
       "learner_syncing",
       "learner_sync_progress",
