@@ -15,13 +15,13 @@ pytestmark = pytest.mark.realtime
 def shared(monkeypatch):
     """Capture the state that the server's client ports share."""
     found = []
-    serve = ClientPorts.serve
+    run = ClientPorts.run
 
-    async def noted(ports, *args, **more):
+    async def noted(ports):
         found.append(ports._shared)
-        await serve(ports, *args, **more)
+        await run(ports)
 
-    monkeypatch.setattr(ClientPorts, "serve", noted)
+    monkeypatch.setattr(ClientPorts, "run", noted)
     return found
 
 

@@ -38,11 +38,11 @@ class ClientState:
         "last_xid",
         "last_zxid",
         "login_skipped",
+        "muted",
         "outbox",
         "outbox_bytes",
         "owed_bytes",
         "owner",
-        "password",
         "read_only",
         "reads",
         "received",
@@ -69,7 +69,6 @@ class ClientState:
         # connections, on any peer, whose xids this one may reuse.
         self.fence = -1
         self.timeout_ms = 0
-        self.password = b""
         self.read_only: bool | None = None
         self.waiting: deque[tuple[int, int, bytes, float]] = EMPTY_QUEUE
         self.throttled = 0
@@ -82,6 +81,7 @@ class ClientState:
         self.owed_bytes = 0
         self.held = False
         self.closing = False
+        self.muted = False  # The driver does not send the outbox, and discards it if the connection is closing.
         self.login_skipped = False  # An auth request was still in the throttle when the connection closed.
         self.before: Traffic | None = None
         self.begin_counting()
@@ -154,6 +154,10 @@ class ClientState:
     def abort(self, reason: str) -> None:
         """Close the connection at once, discarding its unread replies. Drivers that buffer replies override this."""
         self.refuse(reason)
+
+    def drop(self) -> None:
+        """Close the connection at once, without sending or logging anything. Drivers override this."""
+        self.close()
 
     def hold(self) -> None:
         """Stop reading requests from this client until ``release``."""

@@ -1,14 +1,15 @@
-"""The client ports of a peer (ZooKeeper's ``ServerCnxnFactory``): bound once, and served by each role in turn.
+"""The client ports of a peer (ZooKeeper's ``ServerCnxnFactory``): they outlive its roles.
 
-``ClientPorts.serve`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
+``ClientPorts.run`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
 for other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/client_gate.py`` decides
-which service handles the requests. A reconfiguration can change the addresses at run time.
+which service is attached to them. A reconfiguration can change the addresses at run time.
 """
 
 import encodings.utf_16  # noqa: F401  (otherwise imported by the first request with a surrogate pair)
 import math
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,13 +19,14 @@ import trio
 from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
 from trioquorum.net.listening import BACKLOG
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.throttling import RequestThrottle
 from trioquorum.server.addresses import bind_socket
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.io_workers.processes import IoWorkerPool, WorkerPort
-from trioquorum.server.listener import Offload, Port
-from trioquorum.server.stream_clients import LinkPort, PortListener
+from trioquorum.server.listener import SWEEP_BATCH, Offload, Port
+from trioquorum.server.stream_clients import LinkPort, PortListener, ServedPort
 from trioquorum.transport import WILDCARD_HOSTS, Address, Listener, Transports
 
 if TYPE_CHECKING:
@@ -38,7 +40,7 @@ _SOCKETS = frozenset((TCP, TLS))
 
 
 class ClientPorts:
-    """Bound listeners; ``serve`` runs one task per listener for one role."""
+    """Bound listeners and their connections. They are paused at first, and have no service."""
 
     def __init__(
         self,
@@ -65,6 +67,11 @@ class ClientPorts:
         self._limits = shared.limits
         self._bound: dict[Address, socket.socket | Listener] = {}
         self._changed = trio.Event()
+        self._ports: list[ServedPort] = []
+        self._retired: list[trio.CancelScope] = []  # ports that serve the remaining clients of a removed address
+        self._admitting: Service | None = None
+        self._paused = True
+        self._dismissed: deque[ClientState] = deque()
 
     @property
     def addresses(self) -> list[Address]:
@@ -119,25 +126,52 @@ class ClientPorts:
                 self._events.emit(PortBlocked(kind="client", address=str(address), reason="no TLS key is configured"))
         return tuple(address for address in addresses if address.scheme != TLS)
 
-    async def serve(self, service: Service | None, *, admits: bool = True) -> None:
-        """Serve clients until cancelled. Without a service, or unless ``admits``, answer only four-letter words."""
-        self._shared.service = service
-        try:
-            await self._serve(service if admits else None)
-        finally:
-            self._shared.service = None
+    def attach(self, service: Service | None, *, admits: bool = True) -> None:
+        """Dismiss the connections that are not muted, and give new ones to ``service``.
 
-    async def _serve(self, service: Service | None) -> None:
+        Without a service, or unless ``admits``, the ports answer only four-letter words.
+        """
+        self.dismiss(client for client in self._shared.clients() if not client.muted)
+        self._shared.service = service
+        self._admitting = service if admits else None
+        for port in self._ports:
+            port.attach(self._admitting)
+        while self._retired:
+            self._retired.pop().cancel(reason="the client address changed")
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections. Meanwhile new ones wait, instead of being refused."""
+        self._paused = paused
+        for port in self._ports:
+            port.set_paused(paused)
+
+    def dismiss(self, clients: Iterable[ClientState]) -> None:
+        """End all processing and output for ``clients`` at once. The caller then awaits ``drop_dismissed``."""
+        for client in clients:
+            client.closing = client.muted = True
+            self._dismissed.append(client)
+
+    async def drop_dismissed(self) -> None:
+        """Close the dismissed connections in batches, also when cancelled."""
+        while self._dismissed:
+            for _ in range(min(SWEEP_BATCH, len(self._dismissed))):
+                self._dismissed.popleft().drop()
+            self.send()
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def send(self) -> None:
+        """Send the pending output of all ports."""
+        for port in self._ports:
+            port.send()
+
+    async def run(self) -> None:
+        """Run one task for each configured address, until cancelled."""
         stops: dict[Address, Callable[[], None]] = {}
         async with trio.open_nursery() as nursery:
-            if service is not None:
-                nursery.start_soon(drop_leftover_watches, service, name="watch cleanup")
-            if service is not None and service.throttle is not None:
-                nursery.start_soon(drop_stale_requests, service, service.throttle, name="request throttle")
             offload = None
             if self.io_workers.count:
-                worker_port = WorkerPort(service, self._shared, self.io_workers)
-                await nursery.start(worker_port.run, name="clients of I/O workers")
+                worker_port = WorkerPort(self._shared, self.io_workers)
+                await nursery.start(self._run_port, worker_port, trio.CancelScope(), name="clients of I/O workers")
                 offload = worker_port.serve_connection
             while True:
                 self._changed = trio.Event()
@@ -148,28 +182,41 @@ class ClientPorts:
                 blocked = self._bound.keys() != set(self._configured_addresses) and not await self._try_bind()
                 for address in self._bound:
                     if address not in stops:
-                        stops[address] = self._start_port(address, service, offload, nursery)
+                        stops[address] = self._start_port(address, offload, nursery)
                 with trio.move_on_after(REBIND_RETRY_S if blocked else math.inf):
                     await self._changed.wait()
 
-    def _start_port(
-        self, address: Address, service: Service | None, offload: Offload | None, nursery: trio.Nursery
-    ) -> Callable[[], None]:
+    def _start_port(self, address: Address, offload: Offload | None, nursery: trio.Nursery) -> Callable[[], None]:
         """Start serving the bound ``address``, and return the function to call before its listener is closed."""
-        bound = self._bound[address]
+        bound, scope = self._bound[address], trio.CancelScope()
         if isinstance(bound, socket.socket):
-            port = Port(bound, service, self._shared, self._tls_acceptor(address, service), offload)
-            nursery.start_soon(port.run, name=f"clients {bound.getsockname()[1]}")
-            return port.stop_accepting
-        port_of = bound.port if isinstance(bound, PortListener) else partial(LinkPort, bound)
-        links, scope = port_of(service, self._shared), trio.CancelScope()
-
-        async def run() -> None:
-            with scope:
-                await links.run()
-
-        nursery.start_soon(run, name=f"clients {bound.address}")
+            port = Port(bound, self._shared, partial(self._tls_acceptor, address), offload)
+            nursery.start_soon(self._run_port, port, scope, name=f"clients {bound.getsockname()[1]}")
+            return partial(self._retire, port, scope)
+        links = bound.port(self._shared) if isinstance(bound, PortListener) else LinkPort(bound, self._shared)
+        nursery.start_soon(self._run_port, links, scope, name=f"clients {bound.address}")
         return partial(scope.cancel, reason="the client address changed")
+
+    def _retire(self, port: Port, scope: trio.CancelScope) -> None:
+        port.stop_accepting()
+        self._retired.append(scope)
+
+    async def _run_port(
+        self,
+        port: ServedPort,
+        scope: trio.CancelScope,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        with scope, port.opened():
+            port.attach(self._admitting)
+            port.set_paused(self._paused)
+            self._ports.append(port)
+            try:
+                task_status.started()
+                await port.run()
+            finally:
+                self._ports.remove(port)
 
     def _tls_acceptor(self, address: Address, service: Service | None) -> "TlsAcceptor | None":
         """Create the handler of TLS handshakes for ``address``, or return ``None`` for a plain-only port."""

@@ -2,14 +2,15 @@
 
 On a TLS port an admitted connection first goes through its handshake (``server/tls/clients.py``). A plain one is
 offered to an I/O worker (``offload``). All others are served by this process (``server/sockets.py``). The listening
-socket belongs to ``ClientPorts``, and stays bound across role changes.
+socket belongs to ``ClientPorts``.
 """
 
 import errno
 import math
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -38,18 +39,48 @@ SWEEP_BATCH = 500
 
 
 class ServedSockets:
-    """Serves ``sockets`` for one role. ``Port`` gets them by accepting, ``WorkerPort`` from I/O workers."""
+    """A ``ServedPort`` for ``sockets``. ``Port`` gets them by accepting, ``WorkerPort`` from I/O workers."""
 
     sockets: Sockets
     tasks: trio.Nursery
 
-    def __init__(self, service: Service | None, shared: ClientSide) -> None:
-        self._service = service
+    def __init__(self, shared: ClientSide) -> None:
         self._shared = shared
+        self._polled: PolledSockets
 
-    def attach(self, polled: PolledSockets) -> Polled:
-        """Set up polling with this task's poller. Return the poller to use for client sockets."""
-        return polled
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Register the port with the poller, and its connections for four-letter words, during the block."""
+        with self._polling() as polled:
+            self.sockets = Sockets(self._shared, polled)
+            self._shared.connections.append(self.sockets.by_fd)
+            try:
+                yield
+            finally:
+                self.attach(None)
+                self._shared.remove_table(self.sockets.by_fd)
+
+    @contextmanager
+    def _polling(self) -> Iterator[Polled]:
+        """Yield the poller for the client sockets."""
+        with polled_sockets(self.send) as self._polled:
+            self._polled.deferrable = True
+            yield self._polled
+
+    def attach(self, service: Service | None) -> None:
+        """Give new connections to ``service``, and let it end each wake-up."""
+        if self.sockets.service is not None:
+            self.sockets.service.outputs.remove(self.send)
+        self.sockets.service = service
+        if service is not None:
+            service.outputs.append(self.send)
+        self._set_flush(self.send if service is None else service.flush)
+
+    def _set_flush(self, flush: Callable[[], None]) -> None:
+        self._polled.flush = flush
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections, if this port has a listener."""
 
     def send(self) -> None:
         """Send the output of the current batch."""
@@ -58,30 +89,15 @@ class ServedSockets:
     def after_sweep(self) -> None:
         """Hook called after each sweep, once a second."""
 
-    def detach(self) -> None:
-        """Hook called after all connections are closed."""
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(self) -> None:
         """Serve until cancelled."""
-        service, shared = self._service, self._shared
-        with polled_sockets(self.send if service is None else service.flush) as polled:
-            polled.deferrable = True
-            self.sockets = sockets = Sockets(service, shared, self.attach(polled))
-            shared.connections.append(sockets.by_fd)
-            if service is not None:
-                service.outputs.append(self.send)
-            try:
-                async with trio.open_nursery() as self.tasks:
-                    self.tasks.start_soon(self._sweep, name="idle connections")
-                    task_status.started()
-                    await run(polled)
-            finally:
-                with trio.CancelScope(shield=True):
-                    await self._drop_all()
-                self.detach()
-                if service is not None:
-                    service.outputs.remove(self.send)
-                shared.connections.remove(sockets.by_fd)
+        try:
+            async with trio.open_nursery() as self.tasks:
+                self.tasks.start_soon(self._sweep, name="idle connections")
+                await run(self._polled)
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._drop_all()
 
     async def _drop_all(self) -> None:
         for index, client in enumerate(list(self.sockets.by_fd.values()), 1):
@@ -128,33 +144,45 @@ Offload = Callable[[socket.socket, str, str], bool]
 
 
 class Port(ServedSockets):
-    """Accepts and serves the clients of one listening socket for the duration of one role."""
+    """Accepts and serves the clients of one listening socket."""
 
     def __init__(
         self,
         listener: socket.socket,
-        service: Service | None,
         shared: ClientSide,
-        tls: "TlsAcceptor | None" = None,
+        create_tls: "Callable[[Service | None], TlsAcceptor | None]",
         offload: Offload | None = None,
     ) -> None:
-        """Admitted connections go to ``tls`` first, if given; plain ones are then offered to ``offload``."""
-        super().__init__(service, shared)
-        self._polled: PolledSockets
+        """Admitted connections go to the result of ``create_tls``, if any. Plain ones are offered to ``offload``."""
+        super().__init__(shared)
         self._listener = listener
         self._accepting = False
-        self._tls = tls
+        self._paused = True
+        self._create_tls = create_tls
+        self._tls: TlsAcceptor | None = None
         self._offload = offload
         soft, kept = open_files_max(), RESERVED_FILES + 2 * shared.limits.handshake_links_max
         self._descriptor_max = math.inf if soft is None else soft - min(kept, soft // 4)
 
-    def attach(self, polled: PolledSockets) -> PolledSockets:
-        """Start accepting connections."""
-        self._polled = polled
-        if self._listener.fileno() >= 0:  # The address may have changed again before this task started.
-            polled.add(self._listener.fileno(), POLLIN, self._accept)
-            self._accepting = True
-        return polled
+    @contextmanager
+    def _polling(self) -> Iterator[Polled]:
+        with super()._polling() as polled:
+            if self._listener.fileno() >= 0:  # The address may have changed again before this task started.
+                polled.add(self._listener.fileno(), 0, self._accept)
+                self._accepting = True
+            yield polled
+
+    def attach(self, service: Service | None) -> None:
+        """Give new connections to ``service``, and abort the TLS handshakes that were admitted for the previous one."""
+        super().attach(service)
+        if self._tls is not None:
+            self._tls.cancel()
+        self._tls = self._create_tls(service)
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections. Meanwhile they wait in the kernel's backlog."""
+        self._paused = paused
+        self._set_accept_mask(0 if paused else POLLIN)
 
     def stop_accepting(self) -> None:
         """Release the listening socket, which the caller then closes. Existing connections are still served."""
@@ -164,7 +192,7 @@ class Port(ServedSockets):
 
     def after_sweep(self) -> None:
         """Resume accepting if it was paused for lack of descriptors or memory."""
-        self._set_accept_mask(POLLIN)
+        self.set_paused(self._paused)
 
     def _accept(self, mask: int) -> None:
         del mask

@@ -6,7 +6,7 @@ drive the same sans-I/O ``Connection``.
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from ipaddress import ip_address
 from typing import Final, Protocol, runtime_checkable
 
@@ -56,24 +56,37 @@ class LinkClient(Connection):
         self.refuse(reason)
         self.scope.cancel(reason=reason)
 
+    def drop(self) -> None:
+        """Close the connection at once, without sending or logging anything."""
+        self.closing = self.muted = True
+        self.leave_service()
+        self.scope.cancel(reason="the connection was dropped")
+
 
 class LinkClients:
-    """The ``Driver`` of the link-based client connections of one role."""
+    """The ``Driver`` of the link-based client connections of one port."""
 
-    def __init__(self, service: Service | None, shared: ClientSide) -> None:
-        self._service = service
+    def __init__(self, shared: ClientSide) -> None:
+        self._service: Service | None = None
         self._shared = shared
         self._limits = shared.limits
         self._clients: dict[int, LinkClient] = {}
 
     @contextmanager
-    def _registered(self) -> Iterator[None]:
+    def opened(self) -> Iterator[None]:
         """Register these connections for four-letter words for the duration of the block."""
         self._shared.connections.append(self._clients)
         try:
             yield
         finally:
-            self._shared.connections.remove(self._clients)
+            self._shared.remove_table(self._clients)
+
+    def attach(self, service: Service | None) -> None:
+        """Give new connections to ``service``."""
+        self._service = service
+
+    def send(self) -> None:
+        """Do nothing: each connection has a writer task."""
 
     def _new_client(self, name: str, ip: str) -> LinkClient:
         """Create and register the connection object for an admitted client."""
@@ -87,11 +100,11 @@ class LinkClients:
     async def _serve(self, link: Link, client: LinkClient) -> None:
         """Serve one client until it disconnects."""
         try:
-            async with trio.open_nursery() as nursery:
-                client.scope = nursery.cancel_scope
-                nursery.start_soon(self._write, client, link, name="send")
-                await self._read(client, link)
-                nursery.cancel_scope.cancel(reason="the client left")
+            with client.scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._write, client, link, name="send")
+                    await self._read(client, link)
+                    client.scope.cancel(reason="the client left")
             if client.scope.deadline <= trio.current_time():
                 self._shared.admission.log_disconnect(client.address, STUCK_REASON, client.ip)
         finally:
@@ -134,6 +147,10 @@ class LinkClients:
         while True:
             await client.writable.wait()
             client.writable = trio.Event()
+            if client.muted:
+                if client.closing:
+                    break
+                continue
             data = b"".join(client.outbox)
             client.sent += len(client.outbox)
             client.outbox.clear()
@@ -179,41 +196,80 @@ class LinkClients:
 
 
 class ServedPort(Protocol):
-    """Serves the clients of one listener for the duration of one role."""
+    """Serves the clients of one listener, for one service after another."""
+
+    def opened(self) -> AbstractContextManager[None]:
+        """Return the context within which the other methods may be called."""
+
+    def attach(self, service: Service | None) -> None:
+        """Give new connections to ``service``. Without one, they get only replies to four-letter words."""
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections."""
+
+    def send(self) -> None:
+        """Send the pending output of all connections."""
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Serve until cancelled, then close all connections."""
 
 
 @runtime_checkable
 class PortListener(Listener, Protocol):
     """A listener that supplies its own port instead of a ``LinkPort``. The simulator uses it to emulate sockets."""
 
-    def port(self, service: Service | None, shared: ClientSide) -> ServedPort:
-        """Create the port for one role."""
+    def port(self, shared: ClientSide) -> ServedPort:
+        """Create the port."""
+
+
+class PausableListener:
+    """Wraps a listener so that new links wait while it is paused, as sockets do in the kernel's backlog."""
+
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
+        self._resumed = trio.Event()
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume returning links from ``accept``."""
+        if not paused:
+            self._resumed.set()
+        elif self._resumed.is_set():
+            self._resumed = trio.Event()
+
+    async def accept(self) -> Link:
+        """Return the next link, once the listener is not paused."""
+        link = await self._listener.accept()
+        try:
+            while not self._resumed.is_set():
+                await self._resumed.wait()
+        except trio.Cancelled:
+            await link.aclose()
+            raise
+        return link
 
 
 class LinkPort(LinkClients):
-    """Accepts and serves the clients of one transport listener for the duration of one role."""
+    """Accepts and serves the clients of one transport listener."""
 
-    def __init__(self, listener: Listener, service: Service | None, shared: ClientSide) -> None:
-        super().__init__(service, shared)
-        self._listener = listener
+    def __init__(self, listener: Listener, shared: ClientSide) -> None:
+        super().__init__(shared)
+        self._listener = PausableListener(listener)
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections."""
+        self._listener.set_paused(paused)
 
     async def run(self) -> None:
         """Serve until cancelled or the listener is closed."""
-        with self._registered():
-            async with trio.open_nursery() as nursery:
-                try:
-                    while True:
-                        link = await self._listener.accept()
-                        ip = remote_ip(link.remote)
-                        if self._shared.admission.admit(link.remote, ip):
-                            client = self._new_client(link.remote, ip)
-                            # The admin port has already authenticated the clients on its links.
-                            client.auth = list(getattr(link, "identities", client.auth))
-                            nursery.start_soon(self._serve, link, client, name="client")
-                        else:
-                            await link.aclose()
-                except LinkClosed:
-                    await trio.lowlevel.checkpoint()
+        async with trio.open_nursery() as nursery:
+            with suppress(LinkClosed):
+                while True:
+                    link = await self._listener.accept()
+                    ip = remote_ip(link.remote)
+                    if self._shared.admission.admit(link.remote, ip):
+                        client = self._new_client(link.remote, ip)
+                        # The admin port has already authenticated the clients on its links.
+                        client.auth = list(getattr(link, "identities", client.auth))
+                        nursery.start_soon(self._serve, link, client, name="client")
+                    else:
+                        await link.aclose()

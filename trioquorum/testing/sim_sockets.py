@@ -10,18 +10,18 @@ from __future__ import annotations
 import errno
 import math
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Final, cast
 
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import Ready
 from trioquorum.portable import POLLHUP, POLLIN, POLLOUT
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.listener import ServedSockets
-from trioquorum.server.sockets import Sockets
+from trioquorum.server.stream_clients import PausableListener
 from trioquorum.testing.network import CHUNK_BYTES_MAX, CLIENT_PORT
 from trioquorum.transport import Address, Link, Listener, NowaitLink, Transport, Transports
 
@@ -41,11 +41,12 @@ _FIRST_FD: Final = 1 << 20
 
 
 class SocketPort(ServedSockets):
-    """Serves the clients of one listener for the duration of one role, and acts as the poller of their sockets."""
+    """Serves the clients of one listener, and acts as the poller of their sockets."""
 
-    def __init__(self, listener: Listener, service: Service | None, shared: ClientSide, rng: Random) -> None:
-        super().__init__(service, shared)
-        self._listener = listener
+    def __init__(self, listener: Listener, shared: ClientSide, rng: Random) -> None:
+        super().__init__(shared)
+        self._listener = PausableListener(listener)
+        self._flush: Callable[[], None] = self.send
         self._rng = rng
         self._polls: dict[int, tuple[int, Ready]] = {}
         self._sockets: dict[int, SimSocket] = {}
@@ -53,23 +54,19 @@ class SocketPort(ServedSockets):
         self._last_fd = _FIRST_FD
         self._stopped = False
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, like any ``ServedSockets``, but without epoll, since the sockets are simulated."""
-        service, shared = self._service, self._shared
-        self.sockets = sockets = Sockets(service, shared, self)
-        shared.connections.append(sockets.by_fd)
-        if service is not None:
-            service.outputs.append(self.send)
-        task_status.started()
-        try:
-            await self._serve()
-        finally:
-            if service is not None:
-                service.outputs.remove(self.send)
-            shared.connections.remove(sockets.by_fd)
+    @contextmanager
+    def _polling(self) -> Iterator[SocketPort]:
+        yield self
+
+    def _set_flush(self, flush: Callable[[], None]) -> None:
+        self._flush = flush
+
+    def set_paused(self, paused: bool) -> None:
+        """Stop or resume accepting connections."""
+        self._listener.set_paused(paused)
 
     async def _end(self) -> None:
-        """Close all connections when the role ends."""
+        """Close all connections when the port is cancelled."""
         try:
             await trio.sleep_forever()
         finally:
@@ -77,7 +74,8 @@ class SocketPort(ServedSockets):
             with trio.CancelScope(shield=True):
                 await self._drop_all()
 
-    async def _serve(self) -> None:
+    async def run(self) -> None:
+        """Serve until cancelled, like any ``ServedSockets``, but without epoll, since the sockets are simulated."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._end)
             nursery.start_soon(self._sweep)
@@ -97,7 +95,7 @@ class SocketPort(ServedSockets):
                 await trio.lowlevel.checkpoint()
 
     async def _read(self, sock: SimSocket) -> None:
-        """Simulate the kernel side of one connection until the server closes it, even after this role has ended."""
+        """Simulate the kernel side of one connection until the server closes it, even after the port has ended."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive, sock)
             with trio.CancelScope(shield=True):
@@ -150,7 +148,7 @@ class SocketPort(ServedSockets):
                     call(mask)
             if ready:
                 self._woken.set()  # Level-triggered: they may still be ready.
-                (self.send if self._service is None else self._service.flush)()
+                self._flush()
             await trio.lowlevel.checkpoint()
 
     def _ready(self) -> Iterator[tuple[int, int, Ready]]:
@@ -269,9 +267,9 @@ class _SocketListener:
         """Stop accepting."""
         await self._listener.aclose()
 
-    def port(self, service: Service | None, shared: ClientSide) -> SocketPort:
+    def port(self, shared: ClientSide) -> SocketPort:
         """``PortListener.port``."""
-        return SocketPort(self._listener, service, shared, self._rng)
+        return SocketPort(self._listener, shared, self._rng)
 
 
 class _Sockets:

@@ -4,13 +4,13 @@ import itertools
 import math
 import socket
 import subprocess
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
 import trio
 
 from trioquorum.events import Events, FrontEnded
-from trioquorum.pipeline.service import Service
 from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.portable import open_files_max
 from trioquorum.process.lifecycle import start_python, wait_or_kill
@@ -29,7 +29,7 @@ _COMMAND: Final = "from trioquorum.server.io_workers.process import main; main({
 
 
 class IoWorkerPool:
-    """The I/O workers of a peer. ``links`` has one entry per running worker; the current role polls them."""
+    """The I/O workers of a peer. ``links`` has one entry per running worker; ``WorkerPort`` polls them."""
 
     def __init__(self, count: int, stuck_ms: int, events: Events) -> None:
         """``stuck_ms`` is the ``client_stuck_ms`` limit."""
@@ -43,13 +43,13 @@ class IoWorkerPool:
         self._polled: PolledSockets | None = None
 
     def poll(self, polled: PolledSockets) -> None:
-        """Register the current and future worker links with a role's poller."""
+        """Register the current and future worker links with a poller."""
         self._polled = polled
         for worker in self.links:
             worker.poll(polled)
 
     def stop_polling(self) -> None:
-        """Unregister the worker links when the role ends."""
+        """Unregister the worker links."""
         self._polled = None
         for worker in self.links:
             worker.stop_polling()
@@ -127,25 +127,23 @@ async def _start(stuck_ms: int) -> tuple[WorkerLink, trio.Process]:
         return WorkerLink(link, intake), process
 
 
-# The connections of all I/O workers, for one role.
-
-
 class WorkerPort(ServedSockets):
     """Serves the connections offloaded to I/O workers, and acts as their poller for ``Sockets``."""
 
-    def __init__(self, service: Service | None, shared: ClientSide, io_workers: IoWorkerPool) -> None:
-        super().__init__(service, shared)
+    def __init__(self, shared: ClientSide, io_workers: IoWorkerPool) -> None:
+        super().__init__(shared)
         self._workers = io_workers
         self._proxies: dict[int, WorkerSocket] = {}
 
-    def attach(self, polled: PolledSockets) -> "WorkerPort":
+    @contextmanager
+    def _polling(self) -> Iterator["WorkerPort"]:
         """Poll the worker links, which report the events of their sockets."""
-        self._workers.poll(polled)
-        return self
-
-    def detach(self) -> None:
-        """Stop polling the worker links; the workers keep running for the next role."""
-        self._workers.stop_polling()
+        with super()._polling():
+            self._workers.poll(self._polled)
+            try:
+                yield self
+            finally:
+                self._workers.stop_polling()
 
     def serve_connection(self, sock: socket.socket, name: str, ip: str) -> bool:
         """Offload a connection to an I/O worker. Return false if none takes it."""

@@ -13,7 +13,7 @@ _BROKEN: Final = POLLIN | POLLHUP | POLLERR
 
 
 class WorkerLink:
-    """The peer's connection to one I/O worker. It outlives roles; each role polls it in turn."""
+    """The peer's connection to one I/O worker."""
 
     def __init__(self, link: socket.socket, intake: socket.socket) -> None:
         self.link = link
@@ -28,12 +28,12 @@ class WorkerLink:
         self._due: dict[int, WorkerSocket] = {}
 
     def poll(self, polled: PolledSockets) -> None:
-        """Register the link with a role's poller."""
+        """Register the link with a poller."""
         self._polled = polled
         polled.add(self.link.fileno(), self._interest, self.handle_events)
 
     def stop_polling(self) -> None:
-        """Unregister the link from the role's poller."""
+        """Unregister the link from its poller."""
         polled, self._polled = self._polled, None
         if polled is not None:
             polled.remove(self.link.fileno())

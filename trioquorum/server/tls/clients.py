@@ -39,27 +39,32 @@ _HANDSHAKE: Final = b"\x16"
 
 
 class TlsAcceptor:
-    """Runs the handshakes of one port for one role. With ``plain_too``, plain clients are served as well."""
+    """Runs the handshakes of one port for one service. With ``plain_too``, plain clients are served as well."""
 
     def __init__(self, shared: ClientSide, certificates: Certificates, *, serving: bool, plain_too: bool) -> None:
         self._shared = shared
         self._certificates = certificates
         self._serving = serving
         self._allow_plaintext = plain_too
-        self._handshakes = 0
+        self._handshakes: set[trio.CancelScope] = set()
         self._steps = trio.CapacityLimiter(STEPS_PER_TURN)
         self._budget_used_until = -math.inf
 
     def accept(self, sock: socket.socket, name: str, ip: str, port: "TlsPort") -> None:
         """Take over an admitted connection, and pass it back to ``port`` once its protocol is established."""
-        if 0 < self._shared.limits.tls_handshakes_max <= self._handshakes:
+        if 0 < self._shared.limits.tls_handshakes_max <= len(self._handshakes):
             self._close(sock, ip)
             self._shared.admission.report_refused(name, "too many handshakes at once", ip)
         elif not self._allow_plaintext and not self._may_start(name):
             self._close(sock, ip)
         else:
-            self._handshakes += 1
-            port.tasks.start_soon(self._run, sock, name, ip, port, name=f"TLS handshake {name}")
+            self._handshakes.add(scope := trio.CancelScope())
+            port.tasks.start_soon(self._run, sock, name, ip, port, scope, name=f"TLS handshake {name}")
+
+    def cancel(self) -> None:
+        """Abort the handshakes in progress, and close their connections."""
+        for scope in self._handshakes:
+            scope.cancel(reason="the peer's role has changed")
 
     def _may_start(self, name: str) -> bool:
         """Return whether a handshake may start now, charging it to the rate limit of a peer that is not serving."""
@@ -77,21 +82,22 @@ class TlsAcceptor:
         sock.close()
         self._shared.admission.release(ip)
 
-    async def _run(self, sock: socket.socket, name: str, ip: str, port: "TlsPort") -> None:
+    async def _run(self, sock: socket.socket, name: str, ip: str, port: "TlsPort", scope: trio.CancelScope) -> None:
         serve = None
         try:
-            if self._allow_plaintext and await self._is_plain(sock):
-                serve = partial(port.serve_plain, sock, name, ip)
-            elif not self._allow_plaintext or self._may_start(name):
-                session, subject = await self._authenticate(sock, ip)
-                serve = partial(port.serve_tls, TlsSocket(sock, session), name, ip, subject)
+            with scope:
+                if self._allow_plaintext and await self._is_plain(sock):
+                    serve = partial(port.serve_plain, sock, name, ip)
+                elif not self._allow_plaintext or self._may_start(name):
+                    session, subject = await self._authenticate(sock, ip)
+                    serve = partial(port.serve_tls, TlsSocket(sock, session), name, ip, subject)
         except LinkClosed:
             pass  # A TCP health check is not a refused client.
         except PeerProtocolError as failure:
             self._shared.stats.handshakes_failed += 1
             self._shared.admission.log_disconnect(name, str(failure), ip)
         finally:
-            self._handshakes -= 1
+            self._handshakes.remove(scope)
             if serve is None:
                 self._close(sock, ip)
         if serve is not None:
