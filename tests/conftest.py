@@ -6,6 +6,7 @@ import pytest
 from hypothesis import settings
 
 from trioquorum.process import log
+from trioquorum.testing import configuration
 
 pytest_plugins = [
     "tests.kit.plugins.scheduler",
@@ -40,6 +41,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure():
+    # Our own tests use the default of a real server.
+    configuration.UNSET_DEFAULTS.clear()
     gc.set_threshold(10_000)  # With Python's default of 700, collections take a tenth of the run.
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that. Tests of Ctrl-C would hang.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

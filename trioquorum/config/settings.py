@@ -85,6 +85,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     leader_serves: bool = True
     """Whether the leader accepts clients."""
 
+    keep_connections: bool | None = None
+    """Keep client connections open across a leader change where that is safe, which it never is with an oracle.
+
+    If unset, this is true, except in the test servers of ``trioquorum.testing``. ZooKeeper closes all connections.
+    """
+
     quorum_listen_on_all_ips: bool = False
     """Bind the quorum and election ports on all interfaces."""
 

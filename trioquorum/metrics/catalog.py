@@ -31,6 +31,8 @@ EVENT_METRICS: Final = {
     "damage_repaired_count": Metric(COUNTER, "Repairs of damaged snapshots or logs"),
     "election_time": Metric(SUMMARY, "Duration of an election, in milliseconds"),
     "unavailable_time": Metric(SUMMARY, "Time from losing a role to serving again, in milliseconds"),
+    "leader_change_connections_closed": Metric(COUNTER, "Client connections that `keep_connections` could not keep"),
+    "leader_change_connections_kept": Metric(COUNTER, "Client connections that survived a leader change"),
     "leader_unavailable_time": Metric(SUMMARY, "Time from losing a role to serving as leader, in milliseconds"),
     "follower_sync_time": Metric(SUMMARY, "Time to synchronize with the leader as a follower, in milliseconds"),
     "observer_sync_time": Metric(SUMMARY, "Time to synchronize as an observer, in milliseconds"),

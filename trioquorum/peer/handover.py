@@ -18,6 +18,7 @@ from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_successor
 from trioquorum.zab.handshake import Handover
 from trioquorum.zab.leader_placement import FollowerReport
+from trioquorum.zab.parking import Reason
 
 POLL_S: Final = 0.001
 """Polling interval while waiting for followers to reply and catch up."""
@@ -36,6 +37,8 @@ class HandoverDriver:
         self._half_tick_s = context.config.tick_time_ms / 2000
         self._sync_limit_s = 2 * self._half_tick_s * context.config.sync_limit_ticks
         self._query_s = 0.0
+        self._queried_at = 0.0
+        self._leaves = False
         self.quorum_rtt_s = 0.0
         """Extra time allowed for followers' replies, when slow links are the reason for the handover."""
         self._in_progress = False
@@ -50,6 +53,14 @@ class HandoverDriver:
     def in_progress(self) -> bool:
         """Whether a handover or restore is in progress."""
         return self._in_progress
+
+    def heard_at(self) -> float | Reason:
+        """Return a time at which a quorum still followed this leader, or the reason to close its connections."""
+        if self._tree is not None:
+            return Reason.TREE_REPLACED
+        if not self.has_successor:
+            return Reason.DEPOSED if self._service.machine.allowed_to_commit else Reason.MEMBERSHIP
+        return Reason.LEAVING if self._leaves else self._queried_at
 
     @property
     def _timeout_s(self) -> float:
@@ -98,7 +109,7 @@ class HandoverDriver:
             # Wait until everything is committed and in the successor's log.
             if not await self._wait_until(lambda: handover.complete(successor, self._service.last_proposed), successor):
                 raise NotHandedOver(f"peer {successor} did not catch up in time; an election follows")
-            self._successor = successor
+            self._successor, self._leaves = successor, leaves
             await self._announce(successor)
         finally:
             self._resigned.set()
@@ -161,7 +172,7 @@ class HandoverDriver:
         """
         machine = self._service.machine
         asked = [each for each in self._port.handlers.values() if each.send_handover_query()]
-        began = trio.current_time()
+        began = self._queried_at = trio.current_time()
         timeout = ProgressTimeout(max(2 * self._timeout_s, SILENCE_S_MIN), self._sync_limit_s)
         await trio.lowlevel.checkpoint()
         while True:
@@ -192,6 +203,7 @@ class HandoverDriver:
     async def _announce(self, successor: int) -> None:
         """Announce the successor to all learners, and wait until they have disconnected."""
         self.has_successor = True
+        self._service.revalidates = self._service.moves is None
         announcement = QuorumPacket(PacketType.HANDOVER, self._service.last_proposed, encode_successor(successor))
         leaving = [
             each

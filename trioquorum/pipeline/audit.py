@@ -5,12 +5,13 @@ it sends it to the leader, and logs it when its transaction commits. The record 
 the role, because a write can commit after both have ended.
 
 When a role ends, its outstanding writes are logged with ``result=unknown``: this peer may never see their outcome.
-Those that turn out to be committed are logged again with ``result=success``.
+Those that turn out to be committed are logged again with ``result=success``. The writes of a parked connection stay
+outstanding instead, until they are answered or the connection is closed.
 
 Every peer logs the deletions that the ensemble makes by itself: of ephemerals, containers and TTL znodes.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
@@ -115,6 +116,11 @@ class Audit:
             self._emit(user=self._server_user, operation="delete", znode=txn.record.path, result="success")
         if header.type == Op.CLOSE_SESSION:
             self._drop_uncertain([header.session])
+        self.log_outcome(txn)
+
+    def log_outcome(self, txn: Txn) -> None:
+        """Log the outstanding write that a committed transaction answers, if there is one."""
+        header = txn.header
         writes = self._outstanding.get(header.session, {}).get(header.cxid)
         if writes is None or header.type in (Op.CREATE_SESSION, Op.CLOSE_SESSION):
             return
@@ -138,11 +144,17 @@ class Audit:
             for change, path in zip(write.changes, paths, strict=True):
                 self._log(write, msgspec.structs.replace(change, path=path), "success")
 
-    def role_ended(self) -> None:
-        """Log the writes whose outcome is unknown, and keep them during the next role."""
+    def role_ended(self, parked: Collection[int] = ()) -> None:
+        """Log the writes whose outcome is unknown, unless their session is ``parked``. Keep them for the next role."""
         self._drop_uncertain(list(self._outstanding))
-        for by_xid in self._outstanding.values():
-            for write in chain.from_iterable(by_xid.values()):
+        for session in self._outstanding:
+            if session not in parked:
+                self.abandon_writes(session)
+
+    def abandon_writes(self, session: int) -> None:
+        """Log the outstanding writes of a session as unknown."""
+        for write in chain.from_iterable(self._outstanding.get(session, {}).values()):
+            if not write.uncertain:
                 self._log_unknown(write)
 
     def _drop_uncertain(self, sessions: list[int]) -> None:

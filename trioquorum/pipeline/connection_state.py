@@ -39,6 +39,7 @@ class ClientState:
         "last_zxid",
         "login_skipped",
         "muted",
+        "other_moves",
         "outbox",
         "outbox_bytes",
         "owed_bytes",
@@ -54,8 +55,10 @@ class ClientState:
         "slicing",
         "throttled",
         "timeout_ms",
+        "unsettled",
         "updates",
         "waiting",
+        "was_local",
     )
 
     def __init__(self, driver: Driver, address: str, auth: list[tuple[str, str]], since: float) -> None:
@@ -82,6 +85,10 @@ class ClientState:
         self.held = False
         self.closing = False
         self.muted = False  # The driver does not send the outbox, and discards it if the connection is closing.
+        # ``check_connection`` in ``zab/parking.py`` explains these three.
+        self.was_local = False
+        self.unsettled = False
+        self.other_moves = 0
         self.login_skipped = False  # An auth request was still in the throttle when the connection closed.
         self.before: Traffic | None = None
         self.begin_counting()
@@ -159,13 +166,16 @@ class ClientState:
         """Close the connection at once, without sending or logging anything. Drivers override this."""
         self.close()
 
+    def change_service(self, service: Any, unstarted: list[bytes]) -> None:
+        """Pass further requests to ``service``, beginning with those in ``unstarted``. Subclasses implement this."""
+
     def hold(self) -> None:
         """Stop reading requests from this client until ``release``."""
         self.held = True
 
     def release(self) -> None:
-        """Resume reading from the connection."""
-        if self.held:
+        """Resume reading from the connection, unless it is muted."""
+        if self.held and not self.muted:
             self.held = False
             self.driver.resume(self)
 

@@ -122,6 +122,8 @@ def _counters(shared: ClientSide) -> dict[str, object]:
     stats = shared.stats
     return {
         "connection_request_count": stats.session_requests,
+        "leader_change_connections_kept": stats.connections_kept,
+        "leader_change_connections_closed": stats.connections_not_kept,
         "connection_revalidate_count": stats.session_renewals,
         "revalidate_count": stats.revalidations,
         "connection_rejected": stats.connections_refused,

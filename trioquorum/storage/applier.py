@@ -219,7 +219,7 @@ class Applier:
     """Applies transactions to ``tree`` and tracks the newest ones in ``committed_log``.
 
     ``digests`` compares the tree with other replicas. ``unfinished`` is a large transaction that is partly applied;
-    continue it with ``apply_slice``.
+    continue it with ``apply_slice``. ``on_applied`` receives each transaction and its result, if it is set.
     """
 
     def __init__(self, tree: DataTree, committed_log: CommittedLog, events: Events) -> None:
@@ -227,6 +227,7 @@ class Applier:
         self.committed_log = committed_log
         self.digests = DigestCheck(events)
         self.unfinished: LongTxn | None = None
+        self.on_applied: Callable[[Txn, Applied], None] | None = None
 
     def replace_tree(self, tree: DataTree) -> None:
         """Switch to another tree, transferring the watches to it."""
@@ -241,6 +242,8 @@ class Applier:
         self.committed_log.advance(txn.header.zxid, tree.last_zxid)
         applied = apply_txn(tree, txn)
         self.digests.applied(tree, txn.digest)
+        if self.on_applied is not None:
+            self.on_applied(txn, applied)
         return applied
 
     def start_sliced(self, txn: Txn) -> bool:
@@ -258,6 +261,8 @@ class Applier:
             return None
         self.unfinished = None
         self.digests.applied(self.tree, long.txn.digest)
+        if self.on_applied is not None and long.applied is not None:
+            self.on_applied(long.txn, long.applied)
         return long.applied
 
     def apply_logged(self) -> None:

@@ -33,6 +33,13 @@ LIMITS: Final = {
 }
 QUORUM_PORT: Final = 2888
 ELECTION_PORT: Final = 3888
+UNSET_DEFAULTS: Final = {"keep_connections": False}
+"""Test servers disconnect their clients at a leader change, as ZooKeeper does, because tests rely on that."""
+
+
+def fill_unset(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a configuration, with ``UNSET_DEFAULTS`` for the settings that the test has not set."""
+    return {**fields, **{name: value for name, value in UNSET_DEFAULTS.items() if fields[name] is None}}
 
 
 def has_tls(given: SettingsInput) -> bool:
@@ -84,7 +91,7 @@ def _config(my_id: int, specs: tuple[PeerSpec, ...], me: PeerSpec, tables: Table
         client_addresses=tuple(each for each in (me.client, me.secure_client) if each is not None),
         data_dir=nowhere,
         data_log_dir=nowhere,
-        **tables.fields(),
+        **fill_unset(tables.fields()),
     )
     check(config, "settings")
     return config

@@ -34,6 +34,7 @@ from trioquorum.limits import Limits, Throttles
 from trioquorum.runtime.missing_attributes import look_up_or_raise
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
+from trioquorum.testing.configuration import fill_unset
 from trioquorum.testing.network import (
     CLIENT_PORT,
     ELECTION_PORT,
@@ -437,7 +438,7 @@ def _config(spec: PeerSpec, specs: tuple[PeerSpec, ...], settings: Settings, tab
         data_dir=nowhere,
         data_log_dir=nowhere,
         **tables,
-        **msgspec.structs.asdict(settings),
+        **fill_unset(msgspec.structs.asdict(settings)),
     )
     check(config, "settings")
     return config

@@ -102,6 +102,16 @@ class SessionTracker:
         """Return the timeout that was last reported for a tracked session."""
         return self._sessions[session].timeout_ms
 
+    def record_write(self, session: int, zxid: int) -> None:
+        """Record the zxid of a session's latest write."""
+        known = self._sessions.get(session)
+        if known is not None:
+            known.last_write = zxid
+
+    def last_write(self, session: int) -> int:
+        """Return the zxid of a tracked session's latest write under this leader, or 0."""
+        return self._sessions[session].last_write
+
     def set_closing(self, session: int) -> None:
         """Mark a session whose closeSession is in flight; all its further requests and touches are refused."""
         known = self._sessions.get(session)
@@ -230,6 +240,7 @@ class _Session(msgspec.Struct, gc=False):
     closing: bool = False
     owner: object = None
     inherited: bool = False
+    last_write: int = 0
 
 
 class TouchTable:

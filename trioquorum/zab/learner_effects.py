@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from trioquorum.wire.quorum import PacketType, QuorumPacket
+from trioquorum.zab.parking import NO_BARRIER, Barrier
 from trioquorum.zab.quorum import QuorumConfig
 
 
@@ -55,6 +56,9 @@ TRANSITIONS: Final[Mapping[tuple[Phase, int], Phase]] = {
     (Phase.SERVING, PacketType.UPTODATE): Phase.SERVING,
     (Phase.SERVING, PacketType.HANDOVER): Phase.SERVING,
     (Phase.SERVING, PacketType.LOGGED): Phase.SERVING,
+    (Phase.SERVING, PacketType.HEARD): Phase.SERVING,
+    (Phase.SERVING, PacketType.MOVED): Phase.SERVING,
+    (Phase.SERVING, PacketType.CONFIRMED): Phase.SERVING,
 }
 """(phase, packet) → next phase. ``snapshot_loaded`` moves from LOADING to SYNCING. INFORM is for observers only."""
 
@@ -154,12 +158,33 @@ class AnswerPing(msgspec.Struct, frozen=True, gc=False):
     refuses_writes: bool = False
 
 
+class Heard(msgspec.Struct, frozen=True, gc=False):
+    """The leader has received this many ping replies on this link."""
+
+    replies: int
+
+
+class Moved(msgspec.Struct, frozen=True, gc=False):
+    """Sessions have reconnected to any server. The fields are those of ``MoveLog`` in ``zab/parking.py``."""
+
+    count: int
+    required: int | None
+    sessions: tuple[int, ...]
+
+
+class Confirmed(msgspec.Struct, frozen=True, gc=False):
+    """A quorum has seen the moves that wait for this confirmation round."""
+
+    round: int
+
+
 class Revalidated(msgspec.Struct, frozen=True, gc=False):
     """The leader's reply on whether a session is valid; ``zxid`` is its last proposal then, or −1 if unknown."""
 
     session: int
     valid: bool
     zxid: int
+    barrier: Barrier = NO_BARRIER
 
 
 class AskedToLead(msgspec.Struct, frozen=True):
@@ -194,6 +219,9 @@ Effect = (
     | TakeConfig
     | Activate
     | AnswerPing
+    | Heard
+    | Moved
+    | Confirmed
     | AskedToLead
     | Revalidated
     | SyncDone

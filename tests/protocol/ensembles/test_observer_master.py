@@ -329,7 +329,7 @@ async def test_partitioned_observer_is_dropped_and_falls_back_to_leader(autojump
         await ensemble.wait_serving()
         assert fed_by(ensemble, 4) == ensemble.leader()
         lost = [it.event.reason for it in events_of(ensemble, StateChanged, 4) if it.event.old == "observing"]
-        assert lost[0].startswith("no heartbeat from master 1")
+        assert lost[0].startswith("no heartbeat from observer master 1")
         ensemble.heal()
         await ensemble.wait_serving()
         await assert_all_equal(ensemble)
