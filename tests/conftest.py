@@ -30,6 +30,8 @@ LONG_TIMEOUT_S = 900
 
 NIGHTLY_TIMEOUT_S = 1800
 
+PUBLIC_DEFAULTS = configuration.UNSET_DEFAULTS
+
 # An example may take long on a busy machine. Only ops/nightly selects the profile that draws new examples.
 settings.register_profile("untimed", settings(deadline=None, derandomize=True))
 settings.register_profile("fresh", settings(deadline=None, derandomize=False))
@@ -42,7 +44,7 @@ def pytest_addoption(parser):
 
 def pytest_configure():
     # Our own tests use the default of a real server.
-    configuration.UNSET_DEFAULTS.clear()
+    configuration.UNSET_DEFAULTS = {}
     gc.set_threshold(10_000)  # With Python's default of 700, collections take a tenth of the run.
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that. Tests of Ctrl-C would hang.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -52,6 +54,12 @@ def pytest_configure():
 @pytest.fixture
 def rewrite(request):
     return bool(request.config.getoption("--rewrite"))
+
+
+@pytest.fixture
+def public_defaults(monkeypatch):
+    """Give the test servers the defaults that users get, with which a leader change closes every connection."""
+    monkeypatch.setattr(configuration, "UNSET_DEFAULTS", PUBLIC_DEFAULTS)
 
 
 @pytest.fixture(autouse=True)

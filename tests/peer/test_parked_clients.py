@@ -1,0 +1,238 @@
+"""Connections survive a leader change with exact results, or close for a logged reason (quorum-protocol §28)."""
+
+import gc
+
+import pytest
+import trio
+
+from tests.kit.frame_client import sync
+from tests.kit.raw_clients import CLOSE, OPEN_ACL, PING, buffer, create, exists, request, text
+from tests.peer.parking import LINK_S, call, open_stage
+from trioquorum.errors import Code, RoleEnded
+from trioquorum.events import Audited, ConnectionsKept, StateChanged
+from trioquorum.limits import Throttles
+from trioquorum.peer import parked_clients
+from trioquorum.pipeline.parked_service import ParkedService
+from trioquorum.pipeline.service import Service
+from trioquorum.storage.database import Database
+from trioquorum.testing.network import node_name as node
+from trioquorum.wire.records import Op, Xid
+from trioquorum.zab.parking import Reason
+
+
+LOGIN = request(Xid.AUTH, Op.AUTH, bytes(4) + text("digest") + text("user:password"))
+
+
+def audit_results(it):
+    return [event.line.rpartition("=")[2] for event in it.events[1, Audited]]
+
+
+def stats_of(it, peer):
+    database = it.ensemble.peers[peer].database
+    return next(each.stats for each in gc.get_objects() if issubclass(type(each), Service) and each.db is database)
+
+
+async def assert_closed(it, client, reason, peer=1):
+    assert await client.receive() is None
+    assert await it.outcome(peer) == ConnectionsKept(kept=0, closed={reason: 1}, resubmitted=0)
+
+
+@pytest.mark.parametrize("sockets", [False, True])
+@pytest.mark.parametrize("request_max", [0, 1])
+@pytest.mark.parametrize("hops", [0.5, 1.5, 2.5, 3.5])
+@pytest.mark.parametrize("voters", [3, 5])
+async def test_requests_in_flight_are_answered_and_audited_once(autojump_clock, voters, hops, request_max, sockets):
+    options = {"settings": {"audit_enabled": True}, "throttles": Throttles(request_max=request_max)}
+    async with open_stage(voters, sockets=sockets, **options) as it:
+        client = await it.connect(1)
+        await call(client, exists(1, "/b", watch=True))
+        await client.send(create(2, "/a"), exists(3, "/b"), create(4, "/a"), create(5, "/b"), sync(6, "/"))
+        await it.crash_leader(hops * LINK_S)
+        await client.send(exists(7, "/b"))
+        replies = [await client.reply() for _ in range(7)]
+        expected = [(2, 0), (3, Code.NONODE), (4, Code.NODEEXISTS), (-1, 0), (5, 0), (6, 0), (7, 0)]
+        assert [(each.xid, each.err) for each in replies] == expected
+        assert (await it.outcome()).kept == 1
+        assert audit_results(it) == ["success", "failure", "success"]
+
+
+async def test_counters_report_a_resubmitted_write_once(autojump_clock):
+    async with open_stage() as it:
+        kept, moved = await it.connect(1), await it.connect(1)
+        await it.connect(2, moved)
+        await kept.send(create(1, "/a"))
+        await it.crash_leader()
+        assert await it.outcome() == ConnectionsKept(kept=1, closed={Reason.MOVED: 1}, resubmitted=1)
+        stats = stats_of(it, 1)
+        assert (stats.ops[Op.CREATE], stats.connections_kept, stats.connections_not_kept) == (1, 1, 1)
+
+
+async def test_handover_resumes_the_connections_of_every_server_in_batches(autojump_clock, monkeypatch):
+    monkeypatch.setattr(parked_clients, "RESUME_BATCH", 2)
+    async with open_stage(observers=1) as it:
+        clients = [await it.connect(peer) for peer in [*it.ensemble.peers] * 5]
+        for xid in (1, 2):
+            await it.ensemble.peers[it.ensemble.leader()].leadership.hand_over()
+            for client in clients:
+                assert (await call(client, create(xid, f"/{client.session}-{xid}"))).err == 0
+
+
+@pytest.mark.parametrize("sockets", [False, True])
+async def test_nothing_is_sent_until_the_deadline_without_a_quorum(autojump_clock, sockets):
+    async with open_stage(5, sockets=sockets, settings={"audit_enabled": True}) as it:
+        client = await it.connect(1)
+        await call(client, exists(1, "/a", watch=True))
+        await it.ensemble.crash(2, 3, 4)
+        await client.send(create(2, "/a"))
+        await it.crash_leader(2.5 * LINK_S)
+        await client.send(PING)
+        with trio.fail_after(2 + 2 * LINK_S):
+            assert await client.receive() is None
+        assert it.has_znode("/a")
+        assert (await it.outcome()).closed == {Reason.DEADLINE: 1}
+        assert audit_results(it) == ["unknown"]
+
+
+async def test_deadline_counts_from_the_time_when_the_leader_last_heard_the_server(autojump_clock):
+    async with open_stage() as it:
+        short, long = await it.connect(1, timeout_ms=8000), await it.connect(1)
+        for peer in (2, 3):
+            it.network.cut_one_way(node(1), node(peer))
+        await trio.sleep(4)
+        it.network.break_links(node(1), node(3))
+        began = trio.current_time()
+        for client, expected_s in ((short, 0), (long, 2)):
+            assert await client.receive() is None
+            assert trio.current_time() - began == pytest.approx(expected_s, abs=2 * LINK_S)
+
+
+async def test_truncation_discards_the_output_and_releases_the_tree_first(autojump_clock, monkeypatch):
+    holders, truncate = [], Database.truncate
+
+    async def observe(database, zxid):
+        gc.collect()
+        holders.append([each for each in gc.get_objects() if type(each) is ParkedService and each.db is database])
+        await truncate(database, zxid)
+
+    monkeypatch.setattr(Database, "truncate", observe)
+    async with open_stage(5, settings={"tick_time_ms": 5000}) as it:
+        client = await it.connect(1, timeout_ms=60_000)
+        it.ensemble.partition([1, 5])
+        await client.send(create(1, "/undone"))
+        await it.crash_leader(3 * LINK_S)
+        for peer in (2, 3, 4):
+            it.network.heal(node(5), node(peer))
+            it.network.break_links(node(5), node(peer))
+        await it.ensemble.wait_serving(2, 3, 4)
+        it.ensemble.heal()
+        await assert_closed(it, client, Reason.TREE_REPLACED)
+        assert holders == [[]]
+
+
+@pytest.mark.parametrize("home", [2, 3])
+@pytest.mark.parametrize("sees_the_move", [True, False])
+async def test_abandoned_write_stays_lost(autojump_clock, home, sees_the_move):
+    async with open_stage() as it:
+        abandoned = await it.connect(1)
+        if not sees_the_move:
+            it.network.stall_links(node(1), node(3))
+        assert (await call(await it.connect(home, abandoned), exists(1, "/old"))).err == Code.NONODE
+        await abandoned.send(create(1, "/old"))
+        await it.crash_leader()
+        it.network.break_links(node(1), node(3))
+        await assert_closed(it, abandoned, Reason.MOVED if sees_the_move else Reason.MISSED_MOVE)
+        assert not it.has_znode("/old")
+
+
+async def test_move_in_the_new_epoch_closes_the_parked_connection(autojump_clock):
+    async with open_stage(observers=1, settings={"tick_time_ms": 5000}) as it:
+        abandoned = await it.connect(4, timeout_ms=60_000)
+        for peer in (1, 2):
+            it.network.cut(node(4), node(peer))
+        await it.crash_leader()
+        await it.ensemble.wait_serving(1, 2)
+        await it.connect(1, abandoned, 60_000)
+        it.ensemble.heal()
+        await assert_closed(it, abandoned, Reason.MOVED, 4)
+
+
+@pytest.mark.parametrize(("timeout_ms", "closed"), [(20_000, {}), (30_000, {Reason.OTHER_TIMEOUT: 1})])
+async def test_reconnected_session_is_kept_only_with_its_logged_timeout(autojump_clock, timeout_ms, closed):
+    async with open_stage() as it:
+        await it.connect(1, await it.connect(2), timeout_ms)
+        await it.crash_leader()
+        assert await it.outcome() == ConnectionsKept(kept=1 - len(closed), closed=closed, resubmitted=0)
+
+
+@pytest.mark.parametrize(("hops", "closed"), [(0.5, {Reason.LOGIN: 1}), (5, {})])
+async def test_write_does_not_gain_the_identity_of_a_later_login(autojump_clock, hops, closed):
+    async with open_stage() as it:
+        await (await it.connect(1)).send(create(1, "/a"), LOGIN)
+        await it.crash_leader(hops * LINK_S)
+        assert (await it.outcome()).closed == closed
+        assert it.has_znode("/a") != bool(closed)
+
+
+@pytest.mark.parametrize("upgrades", [False, True])
+async def test_session_that_was_local_is_not_parked(autojump_clock, upgrades):
+    async with open_stage(settings={"local_sessions": True, "local_sessions_upgrading": True}) as it:
+        client = await it.connect(1, await it.connect(1))
+        if upgrades:
+            await call(client, request(1, Op.CREATE, text("/e") + buffer(b"") + OPEN_ACL + (1).to_bytes(4)))
+        await it.crash_leader()
+        await assert_closed(it, client, Reason.LOCAL_SESSION)
+
+
+async def test_end_of_the_session_closes_the_parked_connection(autojump_clock):
+    async with open_stage(5) as it:
+        await (client := await it.connect(1)).send(CLOSE)
+        await it.crash_leader(2.5 * LINK_S)
+        await assert_closed(it, client, Reason.OTHER_TRANSACTION)
+
+
+async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):
+    async with open_stage() as it:
+        client = await it.connect(1)
+        it.network.break_links(node(1), node(3))
+        await assert_closed(it, client, Reason.OTHER_EPOCH)
+
+
+@pytest.mark.parametrize("kind", ["off", "java"])
+@pytest.mark.parametrize(
+    ("other", "home", "reason"), [(3, 1, Reason.UNSUPPORTED), (2, 1, Reason.UNSUPPORTED), (1, 2, Reason.MISSED_MOVE)]
+)
+async def test_both_leaders_and_a_quorum_must_keep_connections(autojump_clock, kind, other, home, reason):
+    async with open_stage(**{kind: [other]}) as it:
+        client = await it.connect(home)
+        await it.crash_leader(5 * LINK_S)
+        await assert_closed(it, client, reason, home)
+
+
+async def test_leader_that_admits_no_clients_resumes_none(autojump_clock):
+    async with open_stage(settings={"leader_serves": False}) as it:
+        client = await it.connect(2)
+        await it.crash_leader(5 * LINK_S)
+        await assert_closed(it, client, Reason.NOT_ADMITTING, 2)
+
+
+async def test_connections_close_at_once_with_the_setting_off(autojump_clock):
+    async with open_stage(off=[1]) as it:
+        client = await it.connect(1)
+        await it.crash_leader()
+        with trio.fail_after(2 * LINK_S):
+            assert await client.receive() is None
+        assert not it.events[1, ConnectionsKept]
+
+
+async def test_error_in_a_client_port_ends_only_the_role(autojump_clock, monkeypatch):
+    def fail(*_):
+        monkeypatch.undo()
+        raise RoleEnded("raised by the service")
+
+    async with open_stage() as it:
+        client = await it.connect(1)
+        monkeypatch.setattr("trioquorum.server.stream_clients.LinkClients._flush", fail)
+        await client.send(PING)
+        await trio.sleep(3)
+        assert it.events[1, StateChanged][0].reason == "raised by the service"
+        assert (await call(await it.connect(1, client), create(1, "/a"))).err == 0
