@@ -1,4 +1,4 @@
-"""Connections survive a leader change with exact results, or close for a logged reason (quorum-protocol §28)."""
+"""Connections survive a leader change with exact results, or close for a logged reason (quorum-protocol §29)."""
 
 import gc
 
@@ -18,7 +18,6 @@ from trioquorum.storage.database import Database
 from trioquorum.testing.network import node_name as node
 from trioquorum.wire.records import Op, Xid
 from trioquorum.zab.parking import Reason
-
 
 LOGIN = request(Xid.AUTH, Op.AUTH, bytes(4) + text("digest") + text("user:password"))
 

@@ -1,4 +1,4 @@
-"""A reconnected client waits for a quorum and for its own writes, and for nothing else (quorum-protocol §28)."""
+"""A reconnected client waits for a quorum and for its own writes, and for nothing else (quorum-protocol §29)."""
 
 import pytest
 import trio
@@ -9,7 +9,6 @@ from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code
 from trioquorum.events import LearnerLeft
 from trioquorum.peer import reconnects
-
 
 HOMES = {
     "the leader": (5, {}),

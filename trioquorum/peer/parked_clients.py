@@ -1,4 +1,4 @@
-"""Keeps a peer's client connections from the end of one role to the start of the next (quorum-protocol §28).
+"""Keeps a peer's client connections from the end of one role to the start of the next (quorum-protocol §29).
 
 ``zab/parking.py`` makes the decisions, and ``pipeline/parked_service.py`` owns the connections meanwhile.
 ``peer/client_gate.py`` calls ``park`` and ``resume``. Each ``park`` leads to exactly one ``ConnectionsKept`` event.

@@ -1,4 +1,4 @@
-"""The packets by which a master tells one learner about reconnecting sessions (quorum-protocol §28).
+"""The packets by which a master tells one learner about reconnecting sessions (quorum-protocol §29).
 
 A learner that keeps connections gets the reply to a revalidation at once, and makes only that client wait for its
 ``Barrier``. Any other learner would serve the client as soon as it has the reply, so the master delays the reply

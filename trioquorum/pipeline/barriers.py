@@ -1,4 +1,4 @@
-"""The reconnects of one service that wait for their ``Barrier`` (``zab/parking.py``; quorum-protocol §28).
+"""The reconnects of one service that wait for their ``Barrier`` (``zab/parking.py``; quorum-protocol §29).
 
 Each waits independently, so that one session's unflushed write delays no other session.
 """

@@ -1,4 +1,4 @@
-"""The service that owns client connections between two roles (``zab/parking.py``; quorum-protocol §28).
+"""The service that owns client connections between two roles (``zab/parking.py``; quorum-protocol §29).
 
 It accepts no requests. Transactions that are applied meanwhile fire watches and answer writes as usual, but they may
 still be undone, so the connections are muted: that output waits in their outboxes, and is discarded if they close.

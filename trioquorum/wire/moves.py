@@ -1,4 +1,4 @@
-"""The packet bodies and trailing fields by which servers keep connections at a leader change (quorum-protocol §28)."""
+"""The packet bodies and trailing fields by which servers keep connections at a leader change (quorum-protocol §29)."""
 
 from collections.abc import Sequence
 from struct import Struct, pack, unpack

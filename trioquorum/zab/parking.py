@@ -1,4 +1,4 @@
-"""Decides which client connections survive a leader change (quorum-protocol §28); ZooKeeper closes them all.
+"""Decides which client connections survive a leader change (quorum-protocol §29); ZooKeeper closes them all.
 
 Between two roles a connection is *parked*: nothing is read from it, and nothing is sent. If the next leader continues
 this server's history, the connection is *resumed*, and its unanswered requests are submitted again. Closing is always
