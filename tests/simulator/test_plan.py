@@ -60,6 +60,14 @@ def test_operators_faults_run_with_reconfiguration_disabled_and_with_it_unused()
     assert {plan.settings.get("reconfig_enabled", False) for plan in plans} == {False, True}
 
 
+def test_plans_keep_connections_on_all_peers_on_some_or_on_none():
+    plans = [draw(seed, WORKLOADS, peers=3) for seed in range(300)]
+    assert all("keep_connections" in plan.settings for plan in plans)
+    keeping_peers = Counter(sum(map(plan.keeps_connections, (1, 2, 3))) for plan in plans)
+    assert keeping_peers.keys() == {0, 1, 2, 3}
+    assert keeping_peers[3] > 200
+
+
 def test_plan_json_round_trip() -> None:
     plan = draw(7, WORKLOADS)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan

@@ -21,7 +21,7 @@ from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_fro
 from trioquorum.admin.feed import MemberInfo, Recorder
 from trioquorum.admin.settings import AdminSettings, build_admin_settings, parse_origin
 from trioquorum.client import Client
-from trioquorum.config import PeerSpec, ServerConfig
+from trioquorum.config import PeerSpec, ServerConfig, Settings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed, leaves
 from trioquorum.events import Event, Events
 from trioquorum.invariants import InvariantViolation
@@ -164,7 +164,13 @@ async def _run(
     serving: Callable[[str], None],
 ) -> None:
     async with open_ensemble(
-        network, peers=len(specs), seed=seed, disk=lambda peer: disk(peer, seed), failed=peers.failed, start=False
+        network,
+        peers=len(specs),
+        settings=Settings(keep_connections=True),
+        seed=seed,
+        disk=lambda peer: disk(peer, seed),
+        failed=peers.failed,
+        start=False,
     ) as ensemble:
         peers.ensemble = ensemble
         _delay(ensemble, network, seed)

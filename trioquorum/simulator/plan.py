@@ -199,6 +199,13 @@ JAVA_SHARE: Final = 0.1
 ROLLBACK_SHARE: Final = 0.15
 """Fraction of plans that end with rolled-back and swapped disks."""
 
+KEEP_CONNECTIONS: Final = "keep_connections"
+KEEP_CONNECTIONS_SHARE: Final = 0.85
+"""Fraction of plans whose servers keep client connections across a leader change."""
+
+CLOSING_PEERS_SHARE: Final = 0.15
+"""Fraction of those plans in which some peers have that setting off, as during a rolling change."""
+
 SAFETY_S: Final = (5.0, 25.0)
 """The range from which the duration of the fault phase is drawn, unless it is given."""
 
@@ -223,7 +230,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     ``java`` emulate ZooKeeper servers. ``alone``, ``throttles``, ``log_apart`` and ``restores`` are as in ``Options``.
     ``sockets``: clients connect over simulated sockets with partial writes, instead of links. ``weights`` gives each
     voter's weight within its group. ``regions`` gives each member's region; ``delay_s`` then applies between regions.
-    ``rolls_back``: the run ends with the faults of ``rollbacks.py``.
+    ``rolls_back``: the run ends with the faults of ``rollbacks.py``. The peers in ``closing_peers`` have
+    ``keep_connections`` off, and so do all peers if ``settings`` lacks it.
     """
 
     seed: int
@@ -250,6 +258,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     weights: tuple[int, ...] = ()
     regions: tuple[int, ...] = ()
     rolls_back: bool = False
+    closing_peers: tuple[int, ...] = ()
 
     @property
     def reconfigures(self) -> bool:
@@ -261,6 +270,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the run edits the server lists in the files, which requires majority quorums and no oracle."""
         simple = not (self.reconfigures or self.groups or self.alone or "oracle_path" in self.settings)
         return simple and any(fault.kind == NEW_LIST for fault in self.faults)
+
+    def keeps_connections(self, peer: int) -> bool:
+        """Return the value of ``keep_connections`` for a peer."""
+        return bool(self.settings.get(KEEP_CONNECTIONS)) and peer not in self.closing_peers
 
     def delay_between(self, a: int, b: int) -> float:
         """Return the one-way latency between two peers while no fault affects their link."""
@@ -350,7 +363,17 @@ def draw(
     )
     plan = _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
     plan = _with_tuning(plan, tuned, kinds) if is_tuned else plan
+    plan = _with_kept_connections(plan, plain=plain)
     return plan if plain else _with_reordered_flushes(_with_unused_reconfiguration(plan))
+
+
+def _with_kept_connections(plan: Plan, *, plain: bool) -> Plan:
+    """Set ``keep_connections``: on in most plans, and in a few of those only for some peers."""
+    rng = random.Random(f"keep connections/{plan.seed}")
+    keeps = rng.random() < KEEP_CONNECTIONS_SHARE
+    differs = rng.random() < CLOSING_PEERS_SHARE and keeps and not plain
+    closing = tuple(peer for peer in range(1, plan.peers + plan.observers + 1) if rng.random() < 0.4 and differs)
+    return msgspec.structs.replace(plan, settings=plan.settings | {KEEP_CONNECTIONS: keeps}, closing_peers=closing)
 
 
 def _with_reordered_flushes(plan: Plan) -> Plan:

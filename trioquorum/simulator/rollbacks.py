@@ -31,7 +31,7 @@ from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.simulator.nemesis import NEMESIS_PEER_ID, FaultInjected
-from trioquorum.simulator.plan import Plan
+from trioquorum.simulator.plan import KEEP_CONNECTIONS, Plan
 from trioquorum.simulator.trace import Trace
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.provenance import ORIGIN_FILE
@@ -64,6 +64,7 @@ async def check(plan: Plan, counts: Counter[str], trace: Trace) -> None:
         InvariantViolation: a rule is broken.
     """
     settings = {name: value for name, value in plan.settings.items() if name in SETTINGS}
+    settings[KEEP_CONNECTIONS] = plan.settings.get(KEEP_CONNECTIONS, False)
     limits = {name: value for name, value in plan.limits.items() if name in LIMITS}
     async with open_ensemble(
         new_network(),

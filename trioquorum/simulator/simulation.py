@@ -194,6 +194,7 @@ class Run:
             if settings.oracle_path:
                 PerfectOracle(ensemble.peers[1], ensemble.peers[2], self.nemesis.frozen)
             for peer in ensemble.peers.values():
+                peer.config = msgspec.structs.replace(peer.config, keep_connections=plan.keeps_connections(peer.id))
                 peer.log_apart = plan.log_apart
                 if plan.sockets:
                     peer.reaches = with_sockets(peer.reaches, random.Random(f"sockets/{plan.seed}/{peer.id}"))
