@@ -202,7 +202,7 @@ async def test_monitor_commands_report_ensemble_state(tmp_path: Path) -> None:
         assert f"peer {leader}: leads in epoch 1, and serves" in story
         assert "looks for a leader: the peer starts" in story
         one = await command("explain", "--brief", "--admin", str(specs[0].admin))
-        assert one.count("\n") == 1
+        assert one.count("\n") == 1 + one.count(" and found peer ")  # A slow peer joins after the election.
         trees = await command("tasks", "--peers", file)
         assert trees.count("log writer") == 3
         assert await command("watch", "--peers", file, stop_after_s=0.01) == ""

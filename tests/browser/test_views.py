@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Any
 
 import msgspec
@@ -11,7 +12,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
-from tests.tools.monitor.election_events import STORY, at, begins, changes, elected, hears, looks, serves
+from tests.tools.monitor.election_events import SCENARIOS, STORY, at, begins, changes, elected, hears, looks, serves
 from trioquorum.events import (
     Event,
     LearnerSynced,
@@ -40,6 +41,7 @@ def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
                 const steps = stepsOf(election);
                 return {
                     summary: summaryOf(election), over: election.over, began_ms: election.began_ms,
+                    joined: election.joined,
                     steps: steps.map(({ frame, text, times, section }) => ({ peer: frame.peer, text, times, section })),
                     rounds: roundsOf(steps).map(({ round, votes, quorums, ignored }) => ({
                         round, quorums, ignored: [...ignored],
@@ -54,15 +56,17 @@ def in_the_page(page: Page, story: Sequence[PeerEvent]) -> list[dict[str, Any]]:
     return found
 
 
-def test_election_explanation_matches_cli(modules: Page) -> None:
-    (theirs,) = group_elections(STORY)
-    (ours,) = in_the_page(modules, STORY)
-    lead, *lines = explain(theirs)
-    assert ours["summary"].lower().removesuffix(".") == lead
-    assert ours["over"]
-    assert [f"peer {step['peer']}: {step['text']}" for step in ours["steps"]] == [
-        line.partition(" ms  ")[2] for line in lines
-    ]
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_election_explanation_matches_cli(modules: Page, scenario: str) -> None:
+    events = SCENARIOS[scenario]
+    for shown, election in zip(in_the_page(modules, events), group_elections(events), strict=True):
+        summary, *lines = explain(election)
+        assert shown["summary"].lower().removesuffix(".") == summary
+        for field in ("began_ms", "over", "joined"):
+            assert shown[field] == getattr(election, field)
+        # The page counts the repetitions of a step, whereas the command prints "(and again)".
+        steps = [text for text, _ in groupby(line.partition(" ms  ")[2] for line in lines) if text]
+        assert [f"peer {step['peer']}: {step['text']}" for step in shown["steps"]] == steps
 
 
 def test_page_and_command_explain_each_step_of_a_synchronization_alike(modules):

@@ -42,7 +42,7 @@ COMMANDS = [
     ("status --strict --admin https://10.0.0.2:8081", ADMIN, "quorum: yes"),
     ("explain --last 9", ADMIN, "peer 3: "),
     ("explain --ensemble 10.0.0.2:2281", ADMIN, "peer 3: "),
-    ("tasks", ADMIN, "https://10.0.0.3:8081\n  <init>"),
+    ("tasks", ADMIN, "https://10.0.0.3:8081\n  peer"),
     ("top", ADMIN, "sasl:billing"),
     ("sessions --json", ADMIN, '"ephemerals":["/vault/secret-owner"]'),
     ("watch", ADMIN, "leading"),

@@ -1,4 +1,4 @@
-"""Builders of election events, and the events of one complete election."""
+"""Builders of election events, and the scenarios with which both explainers are tested."""
 
 from trioquorum.events import (
     Committed,
@@ -6,6 +6,7 @@ from trioquorum.events import (
     Established,
     Event,
     LearnerSynced,
+    PeerStarted,
     RoundStarted,
     StateChanged,
     VoteChanged,
@@ -32,8 +33,8 @@ def changes(leader: int, because: str = "better vote", zxid: int = 5) -> Event:
     return VoteChanged(round=2, leader=leader, zxid=zxid, peer_epoch=1, because=because)
 
 
-def elected(leader: int = 2) -> Event:
-    return Elected(leader=leader, round=2, voters=(1, 2), duration_ms=40)
+def elected(leader: int = 2, voters: tuple[int, ...] = (1, 2)) -> Event:
+    return Elected(leader=leader, round=2, voters=voters, duration_ms=40)
 
 
 def serves(role: str, leader: int = 2) -> Event:
@@ -60,3 +61,72 @@ STORY = at(
     (1053, 2, LearnerSynced(learner=1, observer=False)),
     (1054, 1, Committed(zxid=2 << 32 | 1)),
 )
+
+
+def delayed(events: list[PeerEvent], by_ms: int) -> list[PeerEvent]:
+    return [PeerEvent(wall_ms=it.wall_ms + by_ms, peer=it.peer, event=it.event) for it in events]
+
+
+def compared_with(leader: int, zxid: int, epoch: int) -> list[PeerEvent]:
+    """A peer that votes for peer 5, at zxid 7 of epoch 1, receives the given vote."""
+    return at((0, 1, looks()), (1, 1, begins(5, 7)), (2, 1, hears(2, leader, zxid, epoch=epoch)))
+
+
+REJOIN = at((0, 3, looks("the peer starts")), (1, 3, begins(3)), (40, 3, elected()), (50, 3, serves("follower")))
+ISOLATION = at((0, 1, looks("no quorum")), (1, 1, begins(1)), (300, 1, hears(3, 3)))
+TRANSFERRED = looks("leader 3 has transferred leadership to peer 2")
+HANDOVER = at((0, 1, TRANSFERRED), (1, 2, TRANSFERRED), (60, 2, serves("leader")), (61, 1, serves("follower")))
+
+SCENARIOS = {
+    "election": STORY,
+    "later epoch": compared_with(1, 3, 2),
+    "later zxid": compared_with(1, 8, 1),
+    "higher id": compared_with(6, 7, 1),
+    "earlier epoch": compared_with(9, 9, 0),
+    "earlier zxid": compared_with(9, 6, 1),
+    "same vote": compared_with(5, 7, 1),
+    "two elections and an isolated peer": STORY + delayed(STORY, 60_000) + delayed(ISOLATION, 200_000),
+    "handover": HANDOVER,
+    "handover without the heir's events": at((0, 1, TRANSFERRED), (60, 1, serves("follower"))),
+    "handover and an immediate rejoin": HANDOVER + delayed(REJOIN, 100),
+    "handover and a later rejoin": STORY + delayed(HANDOVER, 10_000) + delayed(REJOIN, 20_000),
+    "repeated votes": at(
+        (0, 1, looks()),
+        (1, 1, begins(1)),
+        *((10 * n, 1, hears(2, 2, outcome="ignored: older round")) for n in range(1, 9)),
+    ),
+    "restart": at(
+        (0, 2, looks()),
+        (1, 2, begins(2)),
+        (5000, 2, PeerStarted(peer=2, last_zxid=5, accepted_epoch=1, current_epoch=1)),
+        (5001, 2, looks()),
+        (5002, 2, begins(2)),
+    ),
+    "immediate leader failure": STORY
+    + at(
+        (1500, 1, looks("the leader is silent")),
+        (1501, 1, begins(1)),
+        (1505, 3, looks("the leader is silent")),
+        (1506, 3, begins(3)),
+        (1540, 1, elected(3, voters=(1, 3))),
+        (1541, 3, elected(3, voters=(1, 3))),
+        (1550, 3, serves("leader", 3)),
+        (1552, 1, serves("follower", 3)),
+    ),
+    "first winner never serves": at(
+        (0, 1, looks()),
+        (1, 2, looks()),
+        (2, 1, begins(1)),
+        (3, 2, begins(2)),
+        (10, 2, elected(3, voters=(2, 3))),
+        *((it.wall_ms, it.peer, it.event) for it in STORY),
+    ),
+    "immediate rejoin": STORY + delayed(REJOIN, 2000),
+    "rejoin": STORY + delayed(REJOIN, 10_000),
+    "unfinished rejoin": STORY + delayed(REJOIN[:-1], 10_000),
+    "only rejoins": REJOIN + delayed(REJOIN, 10_000),
+    "rejoins around an election": REJOIN + delayed(STORY, 10_000) + delayed(REJOIN, 20_000) + delayed(REJOIN, 30_000),
+    "election without the winner's events": STORY + delayed([it for it in STORY if it.peer == 1], 10_000),
+    "no election": at((0, 1, serves("follower")), (9, 1, Committed(zxid=1))),
+}
+"""The inputs of ``test_explaining.py``. ``tests/browser/test_views.py`` runs each through the page's explainer too."""

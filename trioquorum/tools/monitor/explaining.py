@@ -1,10 +1,11 @@
 """Turns the election events of one or all peers into text: each vote, and why it changed or was ignored.
 
-This module is pure: events go in, lines of text come out.
+This module is pure: events go in, lines of text come out. The page's ``model/elections.js`` gives the same
+explanations, and a test compares the two.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -59,6 +60,40 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
         """The ids of the peers that took part."""
         return sorted({it.peer for it in self.events if isinstance(it.event, kinds.RoundStarted)})
 
+    @property
+    def joined(self) -> bool:
+        """Whether the peers only found an existing leader. An election looks the same without its winner's events."""
+        decision = _find_decision(self)
+        return decision is not None and decision.peer != decision.event.leader
+
+    @property
+    def has_new_leader(self) -> bool:
+        """Whether a peer is known to have become the leader, through a vote or a handover."""
+        return not self.joined and any(isinstance(it.event, kinds.Elected | kinds.Established) for it in self.events)
+
+
+class _Decision(NamedTuple):
+    """The result of a vote, as ``peer`` reported it."""
+
+    wall_ms: int
+    peer: int
+    event: kinds.Elected
+
+
+def _find_decision(election: Election) -> _Decision | None:
+    """Return the final result, preferably the winner's own report. A handover or an undecided vote has none."""
+    reports = [
+        _Decision(it.wall_ms, it.peer, it.event) for it in election.events if isinstance(it.event, kinds.Elected)
+    ]
+    if not reports:
+        return None
+    leader = reports[-1].event.leader
+    if own := [it for it in reports if it.peer == it.event.leader == leader]:
+        return own[0]
+    # A leader that began to serve without a vote took over, even if another peer had to look for it.
+    took_over = any(it.peer == leader and isinstance(it.event, kinds.Established) for it in election.events)
+    return None if took_over else reports[-1]
+
 
 def group_elections(events: Iterable[PeerEvent]) -> list[Election]:
     """Group events into elections, oldest first."""
@@ -96,6 +131,15 @@ def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> No
         found.append(Election(began_ms=current[0].wall_ms, events=kept, over=over))
 
 
+def select_recent(elections: Sequence[Election], count: int) -> Sequence[Election]:
+    """Return the last ``count`` elections and handovers, with the joins and undecided votes between and after them.
+
+    Nothing later is omitted, because an entry that looks like a join may be an election whose winner is unreachable.
+    """
+    changes = [index for index, election in enumerate(elections) if election.has_new_leader]
+    return elections[changes[-count] :] if len(changes) >= count else elections
+
+
 def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
     """Yield the lines that describe an election. ``names`` are the ids of unreachable peers."""
     yield summary(election)
@@ -103,8 +147,12 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
         yield f"  (unreachable: {_peers(names)})"
     votes: dict[int, kinds.RoundStarted | kinds.VoteChanged] = {}
     last = ("", 0, 0)
+    joined = election.joined
     for it in election.events:
-        text = describe_election_event(it.event, votes.get(it.peer))
+        if isinstance(it.event, kinds.Elected) and _is_join(it.peer, it.event, joined=joined):
+            text = f"finds peer {it.event.leader} as the leader after {it.event.duration_ms} ms"
+        else:
+            text = describe_election_event(it.event, votes.get(it.peer))
         if isinstance(it.event, kinds.RoundStarted | kinds.VoteChanged):
             votes[it.peer] = it.event
         if not text:
@@ -118,35 +166,37 @@ def explain(election: Election, names: Sequence[int] = ()) -> Iterator[str]:
             yield f"  {'':10}  (and again)"
 
 
+def _is_join(peer: int, event: kinds.Elected, *, joined: bool) -> bool:
+    """Return whether ``peer`` found a leader that others had elected. ``joined`` is ``Election.joined``."""
+    return peer != event.leader and (joined or peer not in event.voters)
+
+
 def summary(election: Election) -> str:
     """Summarize an election in one line: participants, winner, reason, voters and duration."""
-    elected = [it for it in election.events if isinstance(it.event, kinds.Elected)]
-    serving = [it for it in election.events if isinstance(it.event, kinds.Established)]
+    decision = _find_decision(election)
+    serving = (
+        (it.event, _duration(it.wall_ms - election.began_ms))
+        for it in election.events
+        if isinstance(it.event, kinds.Established) and (decision is None or it.event.leader == decision.event.leader)
+    )
+    first, took = next(serving, (None, ""))
+    began = "" if first is None else f"; epoch {first.epoch} began after {took}"
     end = "" if election.over else "; not all of them serve yet"
-    if serving and not elected:
-        assert isinstance(serving[0].event, kinds.Established)
-        heir, took = serving[0].event, _duration(serving[0].wall_ms - election.began_ms)
-        return f"peer {heir.leader} took the leadership over; epoch {heir.epoch} began after {took}{end}"
-    started = f"{_peers(election.peers)} looked for a leader"
-    if not elected:
-        return f"{started}; no quorum has agreed yet"
-    last = elected[-1]
-    assert isinstance(last.event, kinds.Elected)
-    won = last.event
-    text = f"{started}; peer {won.leader} was elected in round {won.round}"
-    leader = next((it for it in elected if it.peer == won.leader), last)
-    assert isinstance(leader.event, kinds.Elected)
-    text += f" by {_peers(leader.event.voters)} after {_duration(leader.wall_ms - election.began_ms)}"
-    if (awaited := _late_voter(election, leader.wall_ms, leader.event.voters)) is not None:
+    looked = f"{_peers(election.peers) if election.peers else 'peers'} looked for a leader"
+    if decision is None:
+        if first is None:
+            return f"{looked}; no quorum has agreed yet"
+        return f"peer {first.leader} took the leadership over{began}{end}"
+    won, decided = decision.event, _duration(decision.wall_ms - election.began_ms)
+    if election.joined:
+        served = "" if first is None else f", and served in epoch {first.epoch} after {took}"
+        return f"{looked} and found peer {won.leader}, which {_peers(won.voters)} follow, after {decided}{served}{end}"
+    text = f"{looked}; peer {won.leader} was elected in round {won.round} by {_peers(won.voters)} after {decided}"
+    if (awaited := _late_voter(election, decision.wall_ms, won.voters)) is not None:
         text += f", as there was no quorum without peer {awaited}"
-    if leader.peer == won.leader and (why := _reason(election, won)):
+    if why := _reason(election, won):
         text += f", because {why}"
-    if serving:
-        first = serving[0]
-        assert isinstance(first.event, kinds.Established)
-        took = _duration(first.wall_ms - election.began_ms)
-        text += f"; epoch {first.event.epoch} began after {took}"
-    return text + end
+    return text + began + end
 
 
 def _reason(election: Election, won: kinds.Elected) -> str:

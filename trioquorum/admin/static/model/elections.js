@@ -97,10 +97,9 @@ function described(frames, over) {
   const kept = over && ends >= 0 ? frames.slice(0, ends + 1) : frames;
   const began_ms = kept.find(({ fact }) => fact.event === "state_changed" && fact.new === "looking").wall_ms;
   const of = (event) => kept.filter(({ fact }) => fact.event === event);
-  const elected = of("elected");
-  const won = elected.at(-1)?.fact;
-  const own = elected.find(({ peer, fact }) => peer === won.leader && fact.leader === peer);
-  const told = own ?? elected.at(-1);
+  const decision = decisionOf(of("elected"), of("established"));
+  const won = decision?.fact;
+  const joined = Boolean(decision) && decision.peer !== won.leader;
   const serving = of("established").find(({ fact }) => !won || fact.leader === won.leader);
   return {
     began_ms,
@@ -110,14 +109,23 @@ function described(frames, over) {
     leader: won?.leader ?? null,
     heir: won ? null : (serving?.fact.leader ?? null),
     round: won?.round ?? null,
-    voters: told ? [...told.fact.voters] : [],
-    elected_ms: told ? told.wall_ms - began_ms : null,
-    because: own ? reasonOf(kept, won) : "",
-    awaited: told ? awaitedBy(kept, told, began_ms) : null,
-    joined: Boolean(told) && !own,
+    voters: won ? [...won.voters] : [],
+    elected_ms: won ? decision.wall_ms - began_ms : null,
+    because: won && !joined ? reasonOf(kept, won) : "",
+    awaited: won ? awaitedBy(kept, decision, began_ms) : null,
+    joined,
     epoch: serving?.fact.epoch ?? null,
     took_ms: serving ? serving.wall_ms - began_ms : null,
   };
+}
+
+/** The frame with the final result, preferably the winner's own. A handover or an undecided vote has none. */
+function decisionOf(elected, established) {
+  const leader = elected.at(-1)?.fact.leader;
+  const own = elected.find(({ peer, fact }) => peer === leader && fact.leader === leader);
+  // A leader that began to serve without a vote took over, even if another peer had to look for it.
+  const tookOver = established.some(({ peer }) => peer === leader);
+  return own ?? (tookOver ? undefined : elected.at(-1));
 }
 
 /** Explain why the winning vote beat the runner-up of its round. */
@@ -163,16 +171,17 @@ export function summaryOf(election) {
 }
 
 /** A step of an election.
- * @typedef {{frame: Frame, mine: object|null, text: string, times: number, section: number|string, key: string}} Step
+ * @typedef {{frame: Frame, mine: object|null, text: string, times: number, section: number|string, key: string, isJoin: boolean}} Step
  * `mine`: the vote of the frame's peer just before; `times`: how often the same text occurred before that peer
- * changed its vote; `section`: the round, or "before" or "after" of it. */
+ * changed its vote; `section`: the round, or "before" or "after" of it; `isJoin`: the peer found a leader that others
+ * had elected. */
 
 /**
  * The steps of an election, by time; repeated votes that a peer receives while its own is unchanged are one step.
  * @param {Election} election
  * @returns {Step[]}
  */
-export function stepsOf({ frames }) {
+export function stepsOf({ frames, joined }) {
   const steps = [];
   const votes = new Map();
   const sections = new Map();
@@ -187,7 +196,8 @@ export function stepsOf({ frames }) {
       sections.set(peer, fact.round);
     }
     const mine = votes.get(peer) ?? null;
-    const text = sentence(fact, mine);
+    const isJoin = fact.event === "elected" && peer !== fact.leader && (joined || !fact.voters.includes(peer));
+    const text = isJoin ? `finds peer ${fact.leader} as the leader after ${fact.duration_ms} ms` : sentence(fact, mine);
     const words = `${peer} ${text}`;
     const before = fact.event === "vote_heard" ? said.get(words) : undefined;
     if (before) {
@@ -199,7 +209,7 @@ export function stepsOf({ frames }) {
     const key = `${place}-${places.get(place)}`;
     // An event that affects all peers, like a partition, belongs to the current round.
     const section = sections.get(peer) ?? (peer === ALL_PEERS ? round : "before");
-    const step = { frame, mine, text, times: 1, section, key };
+    const step = { frame, mine, text, times: 1, section, key, isJoin };
     steps.push(step);
     said.set(words, step);
     if (!seen.has(peer)) seen.set(peer, []);

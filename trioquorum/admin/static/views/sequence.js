@@ -16,7 +16,7 @@ const MARKS = {
   state_changed: (fact) => fact.new,
   round_started: (fact) => `round ${fact.round}: ${fact.leader < 0 ? "no vote" : `for ${fact.leader}`}`,
   vote_changed: (fact) => `now for ${fact.leader}`,
-  elected: (fact) => `★ elects ${fact.leader}`,
+  elected: (fact, isJoin) => `${isJoin ? "finds" : "★ elects"} ${fact.leader}`,
   established: (fact) => `serves, epoch ${fact.epoch}`,
   peer_started: () => "starts",
   peer_stopped: () => "✕ stops",
@@ -187,9 +187,9 @@ function across({ text }, { width, ids, column }, y) {
   ];
 }
 
-function mark({ frame: { peer, fact } }, { ids, x, column }, y) {
+function mark({ frame: { peer, fact }, isJoin }, { ids, x, column }, y) {
   if (!ids.includes(peer)) return [];
-  const text = MARKS[fact.event](fact);
+  const text = MARKS[fact.event](fact, isJoin);
   const wide = Math.min(column - 6, text.length * LETTER + 16);
   const box = svg("rect", { x: x(peer) - wide / 2, y: y - 9, width: wide, height: 18, rx: 9, class: "mark" });
   box.style.stroke = colour(peer);
