@@ -62,6 +62,16 @@ async def test_wrong_path_or_subprotocol_is_rejected(listener: WebSocketListener
     assert await refused(listener, SECRET, subprotocol="chat") == 404
 
 
+async def test_reader_tasks_are_named_after_their_links(listener: WebSocketListener) -> None:
+    dialled = await WebSocketTransport(token="the secret").connect(listener.address, frame_bytes_max=FRAME_BYTES_MAX)
+    accepted = await listener.accept()
+    names = {task.name for nursery in trio.lowlevel.current_root_task().child_nurseries for task in nursery.child_tasks}
+    await dialled.aclose()
+    await accepted.aclose()
+    assert f"WebSocket reader of the link to {listener.address}" in names
+    assert f"WebSocket reader of the link from {accepted.remote}" in names
+
+
 async def test_valid_peer_is_accepted_after_rejection(listener: WebSocketListener) -> None:
     await refused(listener, {})
     transport = WebSocketTransport(token="the secret")

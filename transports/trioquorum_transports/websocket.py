@@ -213,16 +213,22 @@ class WebSocketListener:
             self._waiting -= 1
 
     async def _handshake(self, accepted: trio.SocketStream) -> None:
+        try:
+            host, port = accepted.socket.getpeername()[:2]
+        except OSError:  # Already disconnected.
+            await accepted.aclose()
+            return
+        remote = str(Address(self._address.scheme.rpartition("+")[2], host, port))
         stream = WatchedStream(self._transport.secured(accepted) if self._address.scheme == "wss" else accepted)
         reader = Reader(stream)
-        reader.start(lambda nursery: self._transport.admit(nursery, stream, self._frame_bytes_max))
+        reader.start(
+            lambda nursery: self._transport.admit(nursery, stream, self._frame_bytes_max), f"the link from {remote}"
+        )
         taken = False
         try:
-            name = accepted.socket.getpeername()
             await trio.lowlevel.checkpoint()
             with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
                 await reader.opened.wait()
-            remote = str(Address(self._address.scheme.rpartition("+")[2], name[0], name[1]))
             if reader.connection is None:
                 if self.on_refused is not None:
                     self.on_refused(remote, reader.failure)
@@ -317,7 +323,7 @@ class WebSocketTransport:
             )
 
         reader = Reader(stream)
-        reader.start(open_connection)
+        reader.start(open_connection, f"the link to {address}")
         linked = False
         try:
             await reader.opened.wait()

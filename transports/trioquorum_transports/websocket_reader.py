@@ -73,9 +73,9 @@ class Reader:
         self._done = trio.Event()
         self._scope = trio.CancelScope()
 
-    def start(self, wrap: Wrap) -> None:
+    def start(self, wrap: Wrap, link_name: str) -> None:
         """Start the task. It inherits the caller's context, so that it is attributed to the same peer."""
-        spawn(self._run, wrap, name="websocket reader")
+        spawn(self._run, wrap, name=f"WebSocket reader of {link_name}")
 
     async def aclose(self) -> None:
         """Run the closing handshake if the connection is open, close it, and wait for the task to end."""
