@@ -1,11 +1,12 @@
 import gc
-import os
 import signal
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from tests.kit.workers import count_workers, read_usable_memory
 from trioquorum.process import log
+from trioquorum.process.cores import usable_cores
 from trioquorum.testing import configuration
 
 pytest_plugins = [
@@ -33,8 +34,8 @@ NIGHTLY_TIMEOUT_S = 1800
 PUBLIC_DEFAULTS = configuration.UNSET_DEFAULTS
 
 # An example may take long on a busy machine. Only ops/nightly selects the profile that draws new examples.
-settings.register_profile("untimed", settings(deadline=None, derandomize=True))
-settings.register_profile("fresh", settings(deadline=None, derandomize=False))
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
+settings.register_profile("fresh", settings.get_profile("untimed"), derandomize=False)
 settings.load_profile("untimed")
 
 
@@ -83,5 +84,4 @@ def pytest_collection_modifyitems(items):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers():
-    """Twice the number of cores, because many tests wait in real time."""
-    return 2 * (os.cpu_count() or 1)
+    return count_workers(usable_cores(), read_usable_memory())

@@ -1,6 +1,7 @@
 """The live feed over memory streams: its content and timing, and the handling of slow or hostile clients."""
 
 import io
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 from trio.testing import lockstep_stream_pair
-from trio_websocket import wrap_client_stream
+from trio_websocket import ConnectionClosed, wrap_client_stream
 from typer.testing import CliRunner
 
 from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, decode_recording, frames, until
@@ -241,7 +242,8 @@ async def test_oversized_message_closes_feed_with_1009(tmp_path: Path) -> None:
         nursery.start_soon(trio.serve_listeners, scene.admin.port.serve_stream, [listener])
         stream = await trio.open_tcp_stream("127.0.0.1", port)
         connection = await wrap_client_stream(nursery, stream, HOST, "/feed", subprotocols=["trioquorum.feed"])
-        await connection.send_message(b"x" * 30_000_000)
+        with suppress(ConnectionClosed):  # The close frame may arrive before the message has been sent.
+            await connection.send_message(b"x" * 30_000_000)
         assert await closed_with(connection) == 1009
         await stream.aclose()
         nursery.cancel_scope.cancel()

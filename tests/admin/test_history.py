@@ -19,7 +19,7 @@ from trioquorum.cli import app
 from trioquorum.tools.monitor import admin_client
 from trioquorum.tree.acl import digest_id
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 ANN = {"Authorization": "digest ann:x"}
 
@@ -151,7 +151,6 @@ def test_hung_peer_does_not_block_history(ensemble: Administered, monkeypatch: p
         client.close()
 
 
-@pytest.mark.slow
 def test_clients_command_has_same_access_rules_as_cons(tmp_path: Path) -> None:
     port, admin = free_ports(2)
     lines = f"clientPort={port}\ndataDir={tmp_path}\nadmin.serverPort={admin}\nadmin.serverAddress=127.0.0.1\n"
@@ -196,7 +195,6 @@ def test_past_tree_is_filtered_by_acls(ensemble: Administered) -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "status"),
     [
@@ -218,7 +216,6 @@ def test_cross_site_history_request_is_forbidden(ensemble: Administered) -> None
     assert ensemble.ask(1, "GET", "/commands/history", headers={"Sec-Fetch-Site": "cross-site"})[0] == 403
 
 
-@pytest.mark.slow
 def test_history_follow_survives_leader_change(ensemble: Administered, tmp_path: Path) -> None:
     follower = ensemble.followers()[0]
     url = f"http://127.0.0.1:{ensemble.admin[follower]}"

@@ -465,6 +465,7 @@ def test_escaped_properties_round_trip(properties: dict[str, str]) -> None:
     assert found == [(key.strip(), value.strip()) for key, value in properties.items()]
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_arbitrary_text_parses_or_raises_config_error(text: str) -> None:
     seen: list[str] = []

@@ -177,6 +177,7 @@ def test_config_text_round_trip(listed_members: list[Member], version: int) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.slow  # The first use of the default alphabet builds a table of all of Unicode.
 @given(st.text(max_size=200) | st.text(alphabet="server.group=weightvion0123:|;,\n@/", max_size=200))
 def test_arbitrary_text_round_trips_or_raises_config_error(text: str) -> None:
     try:

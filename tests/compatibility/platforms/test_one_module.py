@@ -77,10 +77,12 @@ def uses():
     return found
 
 
+@pytest.mark.slow
 def test_no_other_module_uses_a_platform_specific_name(uses):
     assert {name: places for name, places in uses.items() if FORBIDDEN.fullmatch(name)} == {}
 
 
+@pytest.mark.slow
 def test_every_system_name_exists_on_this_platform(uses):
     """On Windows this also catches the names that ``FORBIDDEN`` does not list."""
     names = [name for name in uses if re.fullmatch(r"(os|select|signal|socket)\.[A-Z_]+|os\.[a-z]\w*", name)]

@@ -1,15 +1,22 @@
-"""``--again``: after the run, retry once the failed tests that are marked ``realtime``.
+"""``--again``: after the run, retry once the tests that a busy machine may have failed.
 
-A busy machine can fail a test that waits for sockets, threads or processes. It cannot fail a test on the mock clock, so
-a test that created a ``MockClock`` is never retried, even in a module that is marked as a whole.
+A busy machine can make any test exceed its timeout. It can also fail a test that is marked ``realtime``, which waits
+for sockets, threads or processes. It cannot change the result of a test on the mock clock, so a test that created a
+``MockClock`` is retried only after a timeout, even in a module that is marked as a whole.
+
+A leak (``ResourceWarning``) is never retried. Python reports it during a later test, which would pass alone.
 
 A retry can also hide a race in the product. Each test that passed only on its retry is therefore printed as
 ``RETRIED``, and appended with its first error to the file that ``TRIOQUORUM_RETRIED`` names, for CI's summary.
 """
 
+import gc
 import os
+import re
 import subprocess
 import sys
+import traceback
+import warnings
 from pathlib import Path
 
 import pytest
@@ -21,10 +28,15 @@ RETRIES_MAX = 10
 """More failures than this are not caused by a busy machine."""
 
 _USED_MOCK_CLOCK = pytest.StashKey[bool]()
+_HAS_FAILED = pytest.StashKey[bool]()
+
+# Lines of a formatted traceback, because Trio, Hypothesis and pytest wrap these errors in groups and chains.
+_TIMEOUT = re.compile(r"^[ |]*Failed: Timeout \(?>", re.MULTILINE)
+_LEAK = re.compile(r"^[ |]*ResourceWarning: ", re.MULTILINE)
 
 
 def pytest_addoption(parser):
-    parser.addoption("--again", action="store_true", help="retry failed tests that are marked realtime, once and alone")
+    parser.addoption("--again", action="store_true", help="retry timeouts and failed realtime tests, once and alone")
 
 
 def pytest_configure(config):
@@ -42,15 +54,37 @@ def pytest_runtest_protocol(item):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(MockClock, "__init__", record_use)
-        return (yield)
+        result = yield
+    if _HAS_FAILED in item.stash:
+        _discard_leftovers()
+    return result
+
+
+def _discard_leftovers():
+    """Collect the sockets that a failed test had no chance to close, so that they do not fail a later test."""
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+        for name in ("last_exc", "last_type", "last_value", "last_traceback"):  # pytest sets them for debuggers.
+            vars(sys).pop(name, None)
+        gc.collect()
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item):
+def pytest_runtest_makereport(item, call):
     report = yield
-    # An attribute of the report, because xdist sends only reports to the controlling process.
-    report.retryable = item.get_closest_marker("realtime") is not None and _USED_MOCK_CLOCK not in item.stash
+    if report.failed:
+        error = "".join(traceback.format_exception(call.excinfo.value)) if call.excinfo else ""
+        # An attribute of the report, because xdist sends only reports to the controlling process.
+        report.retry_obstacle = _find_obstacle(item, error)
+        item.stash[_HAS_FAILED] = True
     return report
+
+
+def _find_obstacle(item, error):
+    """Return the reason why a failed test must not be retried, or an empty string. ``error`` is its traceback."""
+    if _LEAK.search(error):
+        return "reported a leak, perhaps of an earlier test; -p tests.kit.plugins.leaks finds that test"
+    is_realtime = item.get_closest_marker("realtime") is not None and _USED_MOCK_CLOCK not in item.stash
+    return "" if is_realtime or _TIMEOUT.search(error) else "does not depend on real time"
 
 
 class Retry:
@@ -58,45 +92,43 @@ class Retry:
 
     def __init__(self, config):
         self._config = config
-        self._retryable = {}
+        self._obstacles = {}  # for each failed test, the reason against a retry, or an empty string
         self._errors = {}
 
     def pytest_collectreport(self, report):
         if report.failed:
-            self._retryable[report.nodeid] = False
+            self._obstacles[report.nodeid] = "could not be collected"
 
     def pytest_runtest_logreport(self, report):
         if report.failed:
-            # The report of a crashed xdist worker lacks the attribute.
-            retryable = getattr(report, "retryable", False)
-            self._retryable[report.nodeid] = retryable and self._retryable.get(report.nodeid, True)
+            obstacle = getattr(report, "retry_obstacle", "crashed its worker")
+            self._obstacles[report.nodeid] = self._obstacles.get(report.nodeid) or obstacle
             crash = getattr(report.longrepr, "reprcrash", None)
             self._errors.setdefault(report.nodeid, crash.message.partition("\n")[0] if crash else "no error message")
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self, session):
         result = yield  # The summary has been printed.
-        if session.exitstatus == pytest.ExitCode.TESTS_FAILED and self._retryable and self._retry():
+        if session.exitstatus == pytest.ExitCode.TESTS_FAILED and self._obstacles and self._retry():
             session.exitstatus = pytest.ExitCode.OK
         return result
 
     def _retry(self):
         write = self._config.pluginmanager.getplugin("terminalreporter").write_line
-        if not all(self._retryable.values()):
-            for nodeid, retryable in self._retryable.items():
-                reason = "failed as well" if retryable else "does not depend on real time"
-                write(f"not retried: {nodeid} {reason}")
+        if any(self._obstacles.values()):
+            for nodeid, obstacle in self._obstacles.items():
+                write(f"not retried: {nodeid} {obstacle or 'failed as well'}")
             return False
-        if len(self._retryable) > RETRIES_MAX:
+        if len(self._obstacles) > RETRIES_MAX:
             write(f"not retried: more than {RETRIES_MAX} tests failed")
             return False
         options = [word for plugin in self._config.option.plugins for word in ("-p", plugin)]
         if self._config.pluginmanager.hasplugin("randomly"):
             options.append(f"--randomly-seed={seed_of(self._config)}")
-        command = [sys.executable, "-m", "pytest", "-q", *options, *self._retryable]
+        command = [sys.executable, "-m", "pytest", "-q", *options, *self._obstacles]
         passed = subprocess.run(command, cwd=self._config.rootpath, check=False).returncode == 0
-        for nodeid in self._retryable:
-            write(f"RETRIED {nodeid}")
+        for nodeid, error in self._errors.items():
+            write(f"RETRIED {nodeid}: {error}")
         write("all retried tests passed" if passed else "a retried test failed again")
         if passed and (summary := os.environ.get("TRIOQUORUM_RETRIED")):
             with Path(summary).open("a", encoding="utf-8") as file:

@@ -108,6 +108,63 @@ def test_only_realtime_tests_are_retried_once(run, tmp_path, mark, head, failure
     assert listed == ("test_it.py::test_it: AssertionError: assert 1 > 1\n" if exit_code == 0 else "")
 
 
+TIMEOUT = """
+import gc, pathlib, signal, socket, pytest
+
+@pytest.mark.timeout(600)
+{head}
+    runs = pathlib.Path("runs")
+    runs.write_text(runs.read_text() + "x")
+    connection = socket.socket()
+    if len(runs.read_text()) <= {timeouts}:
+        signal.raise_signal(signal.SIGALRM)
+    connection.close()
+
+def test_next():
+    gc.collect()
+"""
+
+LEAK = """
+import gc, socket, pytest
+
+pytestmark = pytest.mark.realtime
+gc.disable()
+
+def test_leaking():
+    cycle = [socket.socket()]
+    cycle.append(cycle)
+
+def test_next():
+    gc.collect()
+"""
+STRICT_AND_ORDERED = ("-Werror", "-p", "timeout", "--randomly-dont-reorganize", "--again")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("head", "timeouts", "options", "exit_code"),
+    [
+        pytest.param(PLAIN, 1, (), 0, id="unmarked"),
+        pytest.param("async def test_it(autojump_clock):", 1, ("-n1",), 0, id="mock clock with xdist"),
+        pytest.param(PLAIN, 2, (), 1, id="times out twice"),
+    ],
+)
+def test_timeout_is_retried_once_and_fails_no_other_test(run, tmp_path, head, timeouts, options, exit_code):
+    result = run(TIMEOUT.format(head=head, timeouts=timeouts), *STRICT_AND_ORDERED, *options)
+    assert ((tmp_path / "runs").read_text(), result.returncode) == ("xx", exit_code), result.stdout
+    assert re.findall(r"^RETRIED (\S+):", result.stdout, re.MULTILINE) == ["test_it.py::test_it"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "blamed"), [((), "test_next"), (("-p", "tests.kit.plugins.leaks"), "test_leaking")]
+)
+def test_leak_is_never_retried(run, options, blamed):
+    result = run(LEAK, *STRICT_AND_ORDERED, *options)
+    assert result.returncode == 1, result.stdout
+    assert re.findall(r"^not retried: test_it.py::(\w+) reported a leak", result.stdout, re.MULTILINE) == [blamed]
+
+
 SKIPS = """
 import pytest
 
