@@ -24,7 +24,7 @@ async def test_election_and_write_in_firefox(tmp_path: Path, running: RunningEns
     async with started(tmp_path) as firefox:
         await firefox.open(running.url)
         old = await firefox.until(LEADER)
-        await firefox.click(".hints li:nth-child(1) button")
+        await firefox.click(".hints li:nth-child(2) button")
         new = await firefox.until(f"{LEADER} !== '{old}' && {LEADER}")
         offer_text = "document.querySelector('.offer').textContent"
         await firefox.until(f"{offer_text}.includes('Peer {new} was elected')")

@@ -1,7 +1,9 @@
 """Follows the guide to watching an election on a laptop's screen, and checks every state of the page with axe-core."""
 
+import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -74,6 +76,7 @@ def test_election_and_synchronization(fresh):
     assert None not in positions
 
     expect(page.locator(".transport")).to_have_text("links over WebSocket")
+    expect(page.locator(".hints li")).to_have_text(["Follow a write", "Kill the leader", "Watch the votes"])
     click(page, "Follow a write")
     expect(page.locator('.timeline [data-kind="committed"]')).to_have_count(3)
     expect(page.locator(".time-axis")).to_be_in_viewport()
@@ -90,8 +93,9 @@ def test_election_and_synchronization(fresh):
         expect(tree.locator(".cancelled")).to_contain_text("Cancelled the subtree of role: FOLLOWING")
         expect(tree.locator(".cancelled")).to_contain_text(re.compile(r"Reason: \w"))
         expect(tree.locator(".cancelled code", has_text="send to leader")).to_be_attached()
-        expanded = tree.locator("[open] > summary code")
-        expect(expanded).to_have_text(["peer", "election", re.compile("role: (LEADING|FOLLOWING)")])
+        expanded = tree.locator("[open] > summary code:visible")
+        role = ["role: LEADING", "learner master"] if peer == fresh.leader() else ["role: FOLLOWING", "learner"]
+        expect(expanded).to_have_text(["peer", "election", *role])
         expect(expanded.last).to_be_in_viewport()
     assert_accessible(page)
 
@@ -105,6 +109,7 @@ def test_election_and_synchronization(fresh):
     expect(page.locator("#which option").first).to_contain_text(f"peer {victim} joined")
     click(page, "Newer")
     expect(page.locator(".rounds")).to_contain_text("gets a DIFF")
+    expect(page.locator(".seq-elected .mark-text")).to_have_text(f"finds {fresh.leader()}")
     assert_accessible(page)
 
     for act, shown in (
@@ -135,6 +140,39 @@ def test_picked_step_and_its_explanation_are_both_in_view(opened, screen):
         for part in (".picked", ".seq.is-picked", ".heads"):
             assert page.locator(part).evaluate(IS_ON_TOP), (key, part)
     assert not page.locator(".sequence").evaluate(IS_CLIPPED)
+
+
+@pytest.mark.parametrize("width", [320, PHONE["width"], 600, 920, LAPTOP["width"]])
+def test_every_tab_is_in_view(opened, width):
+    opened.page.set_viewport_size(PHONE | {"width": width})
+    expect(opened.page.locator("#tab-events")).to_be_in_viewport(ratio=0.99)
+    assert not opened.page.locator("#tabs").evaluate(IS_CLIPPED)
+
+
+def test_each_checkbox_of_the_diagram_is_next_to_its_own_label(opened):
+    labels = opened.page.locator(".picture-bar input").evaluate_all("(all) => all.map((it) => it.nextSibling.data)")
+    assert labels == ["slow motion", "transactions"]
+
+
+@pytest.mark.parametrize("paused_by", ["button", "signal"])
+def test_task_tree_of_an_unresponsive_peer_is_marked_stale(opened, running, paused_by):
+    page, peer = opened.page, opened.leader() % 3 + 1
+    opened.tab("tasks")
+    section = page.locator(f'.task-trees section:has([data-peer="{peer}"])')
+    expect(section).to_contain_text("role: FOLLOWING")
+    expect(section.locator(".stale-note")).to_be_hidden()
+    try:
+        if paused_by == "button":
+            opened.order(peer, "pause")
+        else:
+            os.kill(running.process_of(peer), signal.SIGSTOP)
+        expect(section.locator(".stale-note")).to_be_visible()
+        expect(page.locator(".stale-note:visible")).to_have_count(1)
+        assert_accessible(page)
+    finally:
+        os.kill(running.process_of(peer), signal.SIGCONT)
+        opened.reset_faults()
+    expect(section.locator(".stale-note")).to_be_hidden()
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])

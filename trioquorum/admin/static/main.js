@@ -84,6 +84,7 @@ function toast(text) {
 function tabbed(context) {
   const go = ({ name, rest }) => { location.hash = name + rest; };
   const list = document.getElementById("tabs");
+  new ResizeObserver(() => document.documentElement.style.setProperty("--tabs-height", `${list.offsetHeight}px`)).observe(list);
   const panel = document.getElementById("panel");
   const tabs = TABS.map(([name, title, mount]) => {
     const root = el("div", { class: `view view-${name}`, hidden: true });

@@ -54,6 +54,12 @@ export class Model extends EventTarget {
     return this.#known(id).link;
   }
 
+  /** Whether a peer is paused or silent at present, whichever time is shown. */
+  isUnresponsiveNow(id) {
+    const { now, received_ms } = this.#known(id);
+    return now.paused || Date.now() - received_ms > SILENT_MS;
+  }
+
   /** How long a peer whose feed is open has been silent, if that is unusual; else 0. */
   silence_ms(id) {
     const { link, received_ms } = this.#known(id);

@@ -7,6 +7,9 @@ const ROLES = new Set(["leading", "following", "observing"]);
 /** Whether a task runs the role loop. Its name includes the current role, as in `role: LEADING`. */
 export const isRoleTask = ({ name }) => /^role(:|$)/.test(name);
 
+/** Whether a task replicates transactions: the leader's `learner master`, or the `learner` of another role. */
+export const isReplicationTask = ({ name }) => name === "learner master" || name === "learner";
+
 /** The number of tasks below a task, including those that the peer left out of its response. */
 export function countBelow({ nurseries, left_out }) {
   return nurseries.flat().reduce((sum, child) => sum + 1 + countBelow(child), left_out ?? 0);

@@ -24,9 +24,9 @@ export function mount(root, context) {
     context.traceWrite(`It is ${timeText(Date.now())}.`);
   };
   const steps = [
+    ["Follow a write", follow, "Create a temporary znode, and trace it from this page to every peer"],
     ["Kill the leader", kill, "The others elect a new one in a moment"],
     ["Watch the votes", watch, "Replay the last election in slow motion"],
-    ["Follow a write", follow, "Create a temporary znode, and trace it from this page to every peer"],
   ];
   const show = (visible) => {
     localStorage.setItem(KEPT_AS, visible ? "shown" : "seen");

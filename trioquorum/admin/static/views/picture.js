@@ -45,7 +45,7 @@ class Picture {
     const transport = el("p", { class: "transport" }, el("span", { class: "dim" }, "links over "), this.#transports);
     this.#area = el("div", { class: "picture-area" }, this.#canvas, transport, this.#struck);
     root.append(this.#area, el("div", { class: "picture-bar row" }, legend(), el("span", { class: "grow" }),
-      el("label", {}, slow, " slow motion"), el("label", { class: "sign" }, traced, sign(PACKET(), "transactions"))));
+      el("label", { class: "toggle" }, slow, "slow motion"), el("label", { class: "toggle" }, traced, "transactions", sign(PACKET(), ""))));
     this.#flights = new Flights(this.#layers.flights, () => slow.checked);
     feeds.trace(true);
     traced.addEventListener("change", () => feeds.trace(traced.checked));

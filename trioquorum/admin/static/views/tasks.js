@@ -1,13 +1,13 @@
 // The nursery tree of each peer: Trio tasks, and what their nurseries hold. Requested only while the view is visible.
 import { el, whileShown } from "./dom.js";
 import { paced, styled, who } from "./event_text.js";
-import { countBelow, findTasks, isRoleTask, lastRoleEnd, peerTaskOf, without } from "../model/tasks.js";
+import { countBelow, findTasks, isReplicationTask, isRoleTask, lastRoleEnd, peerTaskOf, without } from "../model/tasks.js";
 import { timeText } from "../model/words.js";
 
 const ASK_MS = 2000;
 const LEAD =
   "Each peer is a tree of Trio tasks, and each dashed line is a nursery. When a role ends, its subtree is cancelled, " +
-  "while the election keeps running. This view is always live.";
+  "while the election keeps running. This view ignores the timeline.";
 
 /** The view. */
 export function mount(root, { model, feeds, book }) {
@@ -27,6 +27,7 @@ export function mount(root, { model, feeds, book }) {
       const roleEnd = tree && lastRoleEnd(book.frames, id, model.members);
       if (tree) drawn.get(id).show(tree, roleEnd, model.tasksBefore(id, roleEnd?.wall_ms), words.value.trim().toLowerCase());
       else drawn.get(id).clear(model.recording ? "A recording holds no tasks." : "This page cannot reach the peer.");
+      drawn.get(id).markStale(Boolean(tree) && model.isUnresponsiveNow(id));
     }
   };
   words.addEventListener("input", draw);
@@ -47,6 +48,7 @@ export function mount(root, { model, feeds, book }) {
 class Tree {
   #root;
   #count = el("span", { class: "dim num" });
+  #staleNote = el("p", { class: "stale-note", hidden: true }, el("b", {}, "Stale:"), " the peer does not respond. These were its last known tasks.");
   #toggled = new Map(); // path -> whether the user has opened or closed that branch
   #paths = null; // the paths of the tasks that are shown
   #previousPaths = null;
@@ -55,12 +57,18 @@ class Tree {
 
   constructor(id, parent) {
     this.#root = el("div", { class: "task-tree", "data-peer": id });
-    parent.append(el("section", {}, el("h3", {}, who(id), " ", this.#count), this.#root));
+    parent.append(el("section", {}, el("h3", {}, who(id), " ", this.#count), this.#staleNote, this.#root));
     // Keys click as well. "toggle" would come later, perhaps after everything was redrawn.
     this.#root.addEventListener("click", ({ target }) => {
       const details = target.closest("summary")?.parentElement;
       if (details) this.#toggled.set(details.dataset.path, !details.open);
     });
+  }
+
+  /** Show or remove the warning that the tree may be outdated. */
+  markStale(isStale) {
+    this.#staleNote.hidden = !isStale;
+    this.#root.classList.toggle("stale", isStale);
   }
 
   /** Replace the tree with the reason why it is unknown. */
@@ -111,7 +119,7 @@ class Tree {
     return this.#branch(task, title, el("span", { class: "dim" }, title), this.#nurseries(task, title), false);
   }
 
-  #task(task, above, opensByDefault = false) {
+  #task(task, above, opensByDefault = isReplicationTask(task)) {
     const path = unique(`${above}/${task.name}`, this.#paths);
     const label = this.#label(task.name, path);
     if (!countBelow(task)) return el("li", { class: "leaf" }, label);
