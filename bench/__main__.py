@@ -1,6 +1,7 @@
 """Benchmark trioquorum, and compare it with ZooKeeper, other servers and its own earlier commits."""
 
 import importlib
+import os
 import resource
 import shutil
 import sys
@@ -75,7 +76,7 @@ def run(
     out: Output = None,
     folder: Folder = None,
 ) -> None:
-    """Measure this server alone."""
+    """Measure this server alone. A terminal shows only the table, without the JSON lines."""
     found = _contest({Trioquorum.name: Trioquorum}, _workloads(names, seconds), rounds, warm_up_s, out, folder)
     typer.echo(reports.overview(found))
 
@@ -93,7 +94,7 @@ def compare(
     plain: Plain = None,
     folder: Folder = None,
 ) -> None:
-    """Measure this server and others in turn."""
+    """Measure this server and others in turn. A terminal shows only the tables, without the JSON lines."""
     contestants: dict[str, type[Servers]] = {Trioquorum.name: Trioquorum}
     if plain is not None:
         contestants["plain build"] = trioquorum_of("plain build", plain.resolve())
@@ -250,7 +251,8 @@ def _contest(
     if generate.compiler() is None:
         raise typer.BadParameter(generate.NO_COMPILER)
     with _scratch(folder) as scratch:
-        lines = Lines(out)
+        # A person at a terminal reads the table. The JSON lines are for files and pipes.
+        lines = Lines(Path(os.devnull) if out is None and sys.stdout.isatty() else out)
         described = comparators.describe(scratch, contestants)
         lines.add({"machine": described})
         for line in left_out(contestants, workloads):

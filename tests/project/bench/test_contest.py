@@ -210,6 +210,16 @@ def test_run_prints_and_records_figures(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["own.toml", "r.jsonl"]
 
 
+@needs_compiler
+@pytest.mark.parametrize("is_terminal", [True, False], ids=["terminal", "pipe"])
+def test_run_prints_json_lines_except_on_a_terminal(tmp_path, capsys, monkeypatch, is_terminal) -> None:
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    app(["run", "set-1x1", "--rounds", "1", "--seconds", "0.2", "--folder", str(tmp_path)], standalone_mode=False)
+    output = capsys.readouterr().out
+    assert "| set-1x1 " in output
+    assert sum(line.startswith("{") for line in output.splitlines()) == (0 if is_terminal else 2)
+
+
 def test_unsupported_workloads_are_skipped() -> None:
     workloads = {
         "sets": Workload(),
