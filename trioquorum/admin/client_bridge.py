@@ -102,7 +102,6 @@ class AdminTransport:
             LinkClosed: the peer is not listening, or did not accept the link within ``within_s``.
         """
         if self._listener is None:
-            await trio.lowlevel.checkpoint()
             raise LinkClosed("the peer is not serving clients of the admin port")
         with trio.move_on_after(within_s):
             await self._listener.offer(link)

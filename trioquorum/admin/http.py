@@ -97,7 +97,7 @@ class HttpConnection:
         Raises:
             Refused: the body is malformed, or the client disconnected or timed out.
         """
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()  # Many small chunks may be buffered, and then nothing below waits.
         with trio.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError, trio.TooSlowError):
             if self._h11.they_are_waiting_for_100_continue:
                 await self._send(h11.InformationalResponse(status_code=100, reason="Continue", headers=[]))

@@ -129,7 +129,6 @@ async def _drain(stream: trio.abc.Stream) -> None:
             await stream.send_eof()
         while await stream.receive_some():
             pass
-    await trio.lowlevel.checkpoint()
 
 
 async def close(connection: WebSocketConnection, code: int, reason: str, limits: AdminLimits) -> None:
@@ -144,7 +143,6 @@ async def send(connection: WebSocketConnection, message: bytes, limits: AdminLim
         with trio.fail_after(limits.send_s):
             await connection.send_message(message)
     except (ConnectionClosed, trio.TooSlowError):
-        await trio.lowlevel.checkpoint()
         return False
     return True
 
@@ -154,7 +152,6 @@ async def receive(connection: WebSocketConnection) -> str | bytes | None:
     try:
         return await connection.get_message()
     except ConnectionClosed:
-        await trio.lowlevel.checkpoint()
         return None
 
 

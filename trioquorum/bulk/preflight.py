@@ -85,7 +85,7 @@ async def check_quotas(client: Client, steps: Iterable[Step], known: Mapping[str
     Raises:
         OperationRefused: QUOTAEXCEEDED.
     """
-    await anyio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()  # Let other tasks run between the passes over a large plan.
     usage = {path: dict(quota.usage) for path, quota in known.items()}
     peaks: dict[tuple[str, str], int] = {}
     for step in steps if known else ():
@@ -113,7 +113,6 @@ async def check_quotas(client: Client, steps: Iterable[Step], known: Mapping[str
 async def _is_unenforced(client: Client, subject: str, quota: Quota) -> bool:
     """Return whether the servers certainly ignore a hard quota. Only one that is exhausted can be probed."""
     if all(quota.usage[kind] < limit for kind, limit in quota.limits.items()):
-        await anyio.lowlevel.checkpoint()
         return False
     return await _probe(Client(client.shared_session), subject, Perm.CREATE) is Code.BADVERSION
 
@@ -124,7 +123,7 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
     Raises:
         OperationRefused: BADARGUMENTS, INVALIDACL or UNIMPLEMENTED.
     """
-    await anyio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()  # Let other tasks run between the passes over a large plan.
     acls: dict[object, tuple[str, list[Acl]]] = {}
     with_ttl = ""
     for step in steps:
@@ -199,9 +198,7 @@ async def check_free_space(client: Client, steps: Sequence[Step]) -> None:
     """
     first = next((step for step in steps if step.do == "create"), None)
     first = first or next((step for step in steps if step.do != "delete"), None)
-    if first is None or first is steps[0]:
-        await anyio.lowlevel.checkpoint()
-    else:
+    if first is not None and first is not steps[0]:
         await _probe(client, parent_of(first.path) if first.do == "create" else first.path, Perm.CREATE)
 
 

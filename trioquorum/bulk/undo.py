@@ -226,7 +226,6 @@ async def read_subtree(
 
     ``unreadable`` and ``on_read`` are as for ``read_znodes``.
     """
-    await anyio.lowlevel.checkpoint()
     found: dict[str, CurrentZnode] = {}
     level = [top]
     while level:
@@ -572,7 +571,7 @@ async def execute_plan(
         Overwritten: a znode was recreated just before it was written. That transaction was applied.
         RequestFailed: a write was rejected (``StepFailed``), or no server responds.
     """
-    await anyio.lowlevel.checkpoint()
+    await anyio.lowlevel.checkpoint()  # A cancellation during planning must take effect before the first write.
     executor = _Executor(client, on_applied)
     batcher = Batcher[Step](client.sync, executor.commit, executor.was_applied, executor.report)
     for number, steps in enumerate(plan.transactions(), 1):
@@ -632,7 +631,6 @@ class _Executor:
             ConcurrentModification: they disagree, so another client has written.
         """
         if steps[0].do == "sequence" and self._counter < 0:
-            await anyio.lowlevel.checkpoint()
             return False
         others = list({step.path: step for step in steps if step.do != "sequence"}.values())
         if not others:

@@ -29,7 +29,6 @@ _SLOW_FLUSH_MS: Final = 1000  # nothing is flushed
 
 async def open_overlays(layout: Layout) -> tuple["Overlay", "Overlay"]:
     """Return overlays of the snapshot and log directories, as they are now. They are the same for one directory."""
-    await trio.lowlevel.checkpoint()
     disks = [Overlay(each) for each in layout.directories]
     # A running server writes the log, then snapshots, then the files that say how far these reach. Reading in the
     # opposite order never makes data look lost.

@@ -205,8 +205,6 @@ class BackupObserver:
                 await self._apply([payload])
             case effects.Truncate():
                 raise PeerProtocolError("unexpected TRUNC for a learner with no history")
-            case _:
-                await trio.lowlevel.checkpoint()
 
     async def _load(self, zxid: int) -> None:
         """Receive the snapshot announced as of ``zxid``."""
@@ -228,7 +226,6 @@ class BackupObserver:
             self._txns += 1
             if self._txns % TXNS_PER_CHECKPOINT == 0:
                 await trio.lowlevel.checkpoint()
-        await trio.lowlevel.checkpoint()
 
 
 FRAME_BYTES_MAX: Final = 1 << 30

@@ -114,7 +114,6 @@ class Lines:
 
     async def next(self) -> bytes | None:
         """Return the next line; ``None`` at end of input, or if the line exceeds ``LINE_BYTES_MAX``."""
-        await trio.lowlevel.checkpoint()
         while b"\n" not in self._read:
             if len(self._read) > LINE_BYTES_MAX:
                 return None
