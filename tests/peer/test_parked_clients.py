@@ -9,7 +9,7 @@ from tests.kit.frame_client import sync
 from tests.kit.raw_clients import CLOSE, OPEN_ACL, PING, buffer, create, exists, request, text
 from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code, RoleEnded
-from trioquorum.events import Audited, ConnectionsKept, StateChanged
+from trioquorum.events import Audited, ConnectionsKept, SessionClosed, StateChanged
 from trioquorum.limits import Throttles
 from trioquorum.peer import parked_clients
 from trioquorum.pipeline.parked_service import ParkedService
@@ -187,6 +187,20 @@ async def test_end_of_the_session_closes_the_parked_connection(autojump_clock):
         await (client := await it.connect(1)).send(CLOSE)
         await it.crash_leader(2.5 * LINK_S)
         await assert_closed(it, client, Reason.OTHER_TRANSACTION)
+
+
+@pytest.mark.parametrize("timeout_ms", [6000, 9000, 10_000])
+async def test_resuming_does_not_postpone_the_expiry_of_a_silent_session(autojump_clock, timeout_ms):
+    async def measure(off):
+        async with open_stage(off=off) as it:
+            began, _client = trio.current_time(), await it.connect(1, timeout_ms=timeout_ms)
+            await it.crash_leader(5 * LINK_S)
+            await it.ensemble.wait_until(lambda: it.events[1, SessionClosed])
+            seconds = trio.current_time() - began
+        await trio.sleep_until(100)  # Deadlines are rounded to ticks, so both runs start at a multiple of the tick.
+        return seconds
+
+    assert await measure(()) == pytest.approx(await measure((1, 2, 3)), abs=0.5)
 
 
 async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):

@@ -69,7 +69,10 @@ def resume(service: Service, client: ClientState) -> None:
     client.muted = False
     if client.outbox:
         client.driver.output_ready(client)
+    is_idle = not client.waiting and not client.inbox_bytes
     client.release()
+    if is_idle:
+        service.discard_activity(client)  # Its client may have died together with the leader.
 
 
 class ParkedService(Service):
