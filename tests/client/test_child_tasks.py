@@ -105,6 +105,21 @@ async def start_and_forget(p):
     await p.check()
 
 
+async def cancel_helper_in_finally(p):
+    helper = p.start(p.swallow_and_work)
+    try:
+        await anyio.sleep_forever()
+    finally:
+        helper.cancel()
+        await helper  # noqa: ASYNC102
+
+
+async def fail_before_the_loss(p):
+    with suppress(TimeoutError):
+        await asyncio.gather(asyncio.wait_for(p.compute(), STEP_S), p.start(p.work))
+    await anyio.sleep_forever()
+
+
 async def iterate_as_completed(p):
     for each in asyncio.as_completed([p.start(p.work)]):
         await each
@@ -138,6 +153,7 @@ IDIOMS = {
         lambda p: asyncio.gather(asyncio.wait_for(p.check(), 100), p.work()),
         lambda p: asyncio.wait_for(asyncio.gather(p.check(), p.work()), 100),
         lambda p: p.start(partial(run_in_gather, p.check, p.work)),
+        lambda p: p.start(partial(run_in_gather, partial(run_in_asyncio_group, p.compute, p.check), p.work)),
         lambda p: run_in_asyncio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
         lambda p: run_in_anyio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
     ],
@@ -146,12 +162,15 @@ IDIOMS = {
         catch_and_work,
         lambda p: run_in_asyncio_group(partial(poll_and_work, p), p.work),
     ],
-    "code that swallows the `CancelledError`, also in a `TaskGroup`": [
+    "code that swallows the `CancelledError`, also in a child task": [
         Program.swallow_and_work,
         lambda p: run_in_asyncio_group(anyio.sleep_forever, p.swallow_and_work),
+        lambda p: run_in_gather(p.check, p.swallow_and_work),
+        lambda p: run_in_asyncio_group(anyio.sleep_forever, p.check, p.swallow_and_work),
+        cancel_helper_in_finally,
     ],
-    "a child of `gather` that swallows the `CancelledError`": [lambda p: run_in_gather(p.check, p.swallow_and_work)],
-    "on Python 3.11, code inside `wait_for` that swallows the `CancelledError`": [
+    "a child of a `gather` that failed before the loss": [fail_before_the_loss],
+    "on Python 3.11, code inside `wait_for` that misses the first cancellation": [
         lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
     ]
     * (sys.version_info < (3, 12)),
@@ -227,6 +246,14 @@ async def handler_after_gather(p):
         await asyncio.gather(p.check(), p.work())
     except SessionExpiredError:
         await p.clean_up()
+
+
+async def cleanup_after_the_handler(p):
+    try:
+        await asyncio.gather(p.check(), p.work())
+    except SessionExpiredError:
+        await asyncio.sleep(STEP_S)
+    await asyncio.gather(p.clean_up())
 
 
 async def handler_after_wait(p):
@@ -312,6 +339,7 @@ async def cleanup_in_gather_reads_the_handle(p):
 
 CLEANUPS = [
     handler_after_gather,
+    cleanup_after_the_handler,
     handler_after_wait,
     handler_after_shield,
     monitor_wakes_the_holder,

@@ -1,0 +1,260 @@
+"""The backstop that ends the asyncio tasks of a lost lock, if one cancellation has not.
+
+A task that the cancellation has reached gets one session timeout, and is then cancelled at every ``await`` until it
+ends. That holds even after the block has exited. Handlers of a cancellation and AnyIO shields are exempt.
+
+asyncio keeps no tree of tasks, so the backstop inspects the holder and the tasks that it awaits after each of their
+steps. A task counts as reached when it is cancelled while one of them awaits it, or when ``gather`` abandons it. On
+Python 3.11, ``wait_for`` hides the task that it awaits.
+
+``asyncio_scopes.py`` decides when the holder is first cancelled. Only this module cancels a task again. It does not
+wait for the timeout if a task never received the cancellation, because a child's error arrived in its place.
+"""
+
+import asyncio
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Protocol
+
+from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.loss import HeldLock
+from trioquorum.errors import SessionExpiredError, leaves
+from trioquorum.runtime import loops
+
+REPEAT_INTERVAL_S: Final = 0.25
+REPEATS_PER_INTERVAL_MAX: Final = 8
+"""Consecutive awaits that are cancelled at once. The limit keeps a loop that swallows them all from spinning."""
+
+
+@dataclass(eq=False)
+class _TaskState:
+    """The backstop's record of one task."""
+
+    outer_anyio_scopes: set[Any]
+    is_under_lock: bool
+    """False in a task group that the holder has yet to await, because that group may enclose the block."""
+    awaited: list[asyncio.Task[Any]] = field(default_factory=list[asyncio.Task[Any]])
+    """The tasks that it awaited at the last inspection, directly or in ``gather``."""
+    children: list[asyncio.Task[Any]] = field(default_factory=list[asyncio.Task[Any]])
+    """The awaited tasks, and the children of its task groups."""
+    failing_child: asyncio.Task[Any] | None = None
+    """The child whose error may reach the task in place of its cancellation."""
+    replacing_errors: list[BaseException] | None = None
+    """The errors that the task handles in place of its cancellation, once they have reached it."""
+    timer: asyncio.TimerHandle | None = None
+    is_late: bool = False
+    """True if an ancestor has used up the session timeout, so that timeouts do not add up."""
+    is_overdue: bool = False
+    repeats_left: int = 0
+
+
+class HolderScope(Protocol):
+    """The part of ``asyncio_scopes.OneShotScope``, which documents it, that a backstop uses."""
+
+    outer_anyio_scopes: set[Any]
+    has_seen_loss: bool
+
+    def is_shielded(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
+    def is_exempt(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
+    def mark_overdue(self, task: asyncio.Task[Any]) -> None: ...  # noqa: D102
+    def cancel_again(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
+
+
+class Backstop:
+    """Tracks the tasks under one lock from its loss or handover, and cancels those that are overdue."""
+
+    def __init__(self, lock: HeldLock, holder: asyncio.Task[Any], scope: HolderScope) -> None:
+        self.has_fired = False
+        """True once an overdue task has been cancelled."""
+        self._lock, self._holder, self._scope = lock, holder, scope
+        self._states: dict[asyncio.Task[Any], _TaskState] = {}
+        self._working: set[asyncio.Task[Any]] = set()  # the tasks that began before the loss, and so are no cleanup
+        self._has_block_exited = False
+
+    def track_holder(self) -> None:
+        """Start to track the holder and its descendants. Idempotent."""
+        if not self._states:
+            self._track(self._holder)
+            self._working = set(self._states)
+
+    def is_tracking(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether ``task`` is known as a descendant of the holder."""
+        return task in self._states
+
+    def start_holder_timeout(self) -> None:
+        """Start the session timeout of the holder, which has been cancelled or has seen the loss. Idempotent."""
+        self._start_timeout(self._holder)
+
+    def release_holder(self) -> None:
+        """Stop cancelling the holder, which has left the block. Its descendants stay tracked."""
+        self._has_block_exited = True
+
+    def track_reader(self, reader: asyncio.Task[Any], counts: dict[asyncio.Task[Any], int]) -> None:
+        """Track the ancestors of ``reader``, whose error may replace the cancellation that has just been sent.
+
+        Ancestors inside ``wait_for`` are found in ``counts``, which has ``Task.cancelling`` before that cancellation.
+        """
+        cancelled = (each for each, count in counts.items() if each.cancelling() > count)
+        parents = {child: each for each in cancelled for child in loops.find_awaited_tasks(each)}
+        parents |= {child: each for each, state in reversed(self._states.items()) for child in state.children}
+        child = reader
+        while child is not self._holder and (parent := parents.pop(child, None)) is not None:
+            if parent not in self._states:
+                self._start_timeout(parent)
+            if not (child in self._states[parent].awaited and loops.is_cancellation_pending(parent)):
+                self._states[parent].failing_child = child
+            child = parent
+
+    def _track(self, task: asyncio.Task[Any], *, is_under_lock: bool = True, parent: object = None) -> _TaskState:
+        if (state := self._states.get(task)) is None:
+            outer_scopes = self._scope.outer_anyio_scopes if parent is None else loops.find_anyio_scopes(parent)
+            state = self._states[task] = _TaskState(outer_scopes, is_under_lock)
+            loops.call_after_step(task, partial(self._on_step, task, state))
+            self._inspect(task, state)
+        elif is_under_lock and not state.is_under_lock:
+            state.is_under_lock = True
+            self._inspect(task, state)
+        return state
+
+    def _has_left(self, task: asyncio.Task[Any], state: _TaskState) -> bool:
+        return task.done() or (self._has_block_exited and (task is self._holder or not state.is_under_lock))
+
+    def _on_step(self, task: asyncio.Task[Any], state: _TaskState, waiter: object = None) -> None:
+        self._inspect(task, state)
+        if self._has_left(task, state):
+            del self._states[task]
+            if state.timer is not None:
+                state.timer.cancel()
+            return
+        if state.is_overdue:
+            self._stop(task)
+        elif self._has_missed_cancellation(task, state, waiter):
+            self._cancel(task)
+        loops.call_after_step(task, partial(self._on_step, task, state))
+
+    def _inspect(self, task: asyncio.Task[Any], state: _TaskState) -> None:
+        """Track the children of ``task``, and start the timeout of those that are cancelled or abandoned."""
+        if task is asyncio.current_task():  # A running task cannot be inspected.
+            return
+        previous, state.awaited, state.children = state.awaited, [], []
+        if not self._has_left(task, state) and not self._scope.is_shielded(task):
+            self._track_children(task, state)
+        if state.is_under_lock or any(map(self._has_raised_loss, previous)):
+            current = () if self._has_left(task, state) else set(loops.find_awaited_tasks(task))
+            self._stop_abandoned([each for each in previous if each not in current])
+
+    def _track_children(self, task: asyncio.Task[Any], state: _TaskState) -> None:
+        awaited = loops.find_awaited_tasks(task)
+        grouped = loops.find_group_children(loops.find_awaited_task_group(task))
+        grouped += loops.find_children_of_anyio_groups(task, state.outer_anyio_scopes)
+        enclosed = {*awaited, *grouped}
+        children = [*awaited, *grouped, *loops.find_children_of_open_groups(task)]
+        if self._scope.is_exempt(task):  # The tasks that a handler starts are part of its cleanup.
+            awaited = [each for each in awaited if each.cancelling()]
+            children = [each for each in children if each.cancelling() or each in self._states]
+        state.awaited, state.children = awaited, children
+        for child in children:
+            if not child.done():
+                is_under_lock = state.is_under_lock and (child in enclosed or task is not self._holder)
+                self._track(child, is_under_lock=is_under_lock, parent=task)
+        if state.is_under_lock:
+            for child in loops.find_cancelled_children(task):
+                self._start_timeout(child)
+
+    def _has_raised_loss(self, task: asyncio.Task[Any]) -> bool:
+        return (error := find_error(task)) is not None and is_loss_of(self._lock, error)
+
+    def _stop_abandoned(self, children: list[asyncio.Task[Any]]) -> None:
+        """Stop the children of a ``gather`` that has ended. It neither cancels nor awaits them once one has failed."""
+        for child in children:
+            if not child.done():
+                if child in self._working and not child.cancelling() and not self._scope.is_exempt(child):
+                    child.cancel()
+                self._start_timeout(child)
+
+    def _has_missed_cancellation(self, task: asyncio.Task[Any], state: _TaskState, waiter: object) -> bool:
+        """Return True, once, when ``task`` has handled the error that replaced its cancellation, and continues."""
+        child = state.failing_child
+        if child is None or not child.done():
+            return False
+        if find_error(child) is None or isinstance(find_error(waiter), asyncio.CancelledError):
+            state.failing_child = None
+            return False
+        if loops.is_unwinding(task) or loops.find_cancelled_children(task) or self._scope.is_shielded(task):
+            return False
+        errors, earlier = loops.find_handled_errors(task), state.replacing_errors
+        state.replacing_errors = [
+            each for each in errors if earlier is None or each in earlier or each.__context__ in earlier
+        ]
+        if state.replacing_errors:
+            return False
+        if task is self._holder and (earlier is not None or self._scope.has_seen_loss) and not _retries(state, child):
+            return False  # The holder has seen the loss, so its cleanup gets the session timeout.
+        state.failing_child = None
+        return state.is_under_lock and task.cancelling() > 0
+
+    def _start_timeout(self, task: asyncio.Task[Any]) -> None:
+        state = self._track(task)
+        if state.timer is None:
+            timeout_s = 0 if state.is_late else self._lock.hold.lease.timeout_s
+            state.timer = task.get_loop().call_later(timeout_s, self._on_timer, task, state)
+            self._inspect(task, state)
+
+    def _on_timer(self, task: asyncio.Task[Any], state: _TaskState) -> None:
+        if not self._has_left(task, state):
+            self._start_interval(task, state)
+            if task is self._holder:
+                self._scope.mark_overdue(task)
+            if not self._scope.is_exempt(task):
+                self._mark_descendants_late(state)
+            self._stop(task)
+
+    def _mark_descendants_late(self, state: _TaskState) -> None:
+        for child in state.children:
+            if (each := self._states.get(child)) is not None and not each.is_late:
+                each.is_late = True
+                self._mark_descendants_late(each)
+
+    def _start_interval(self, task: asyncio.Task[Any], state: _TaskState) -> None:
+        if state.timer is not None:
+            state.timer.cancel()
+        state.timer = task.get_loop().call_later(REPEAT_INTERVAL_S, self._on_timer, task, state)
+        state.is_overdue, state.repeats_left = True, REPEATS_PER_INTERVAL_MAX
+
+    def _stop(self, task: asyncio.Task[Any]) -> None:
+        """Cancel an overdue task. The cancelled tasks that it awaits are overdue too, and are stopped first."""
+        state = self._track(task)
+        if not state.is_overdue:
+            self._start_interval(task, state)
+        if task.done() or loops.is_cancellation_pending(task):
+            return
+        if self._scope.is_exempt(task):
+            if loops.find_awaited_task_group(task) is None:
+                return
+        elif state.repeats_left and not loops.find_cancelled_children(task) and self._cancel(task):
+            state.repeats_left -= 1
+            if not self.has_fired:
+                self.has_fired = True
+                problem = "task %r still runs under %s, a session timeout after it was told to stop; %s"
+                LOGGER.warning(problem, task.get_name(), self._lock.path, "cancelling it until it stops")
+        for child in loops.find_cancelled_children(task):
+            self._stop(child)
+
+    def _cancel(self, task: asyncio.Task[Any]) -> bool:
+        return self._scope.cancel_again(task) if task is self._holder else task.cancel()
+
+
+def _retries(state: _TaskState, failed: asyncio.Task[Any]) -> bool:
+    """Return whether a task has started the coroutine function of its ``failed`` child again."""
+    names = (getattr(each.get_coro(), "__qualname__", None) for each in state.children if not each.done())
+    return getattr(failed.get_coro(), "__qualname__", "") in names
+
+
+def is_loss_of(lock: HeldLock, error: BaseException) -> bool:
+    """Return whether ``error`` reports the loss of ``lock``."""
+    return any(isinstance(each, SessionExpiredError) and each.path == lock.path for each in leaves(error))
+
+
+def find_error(future: object) -> BaseException | None:
+    """Return the exception of ``future``, or None unless it is a future or task that has failed."""
+    return future.exception() if asyncio.isfuture(future) and future.done() and not future.cancelled() else None
