@@ -200,9 +200,9 @@ def test_a_holder_that_misses_the_reply_with_a_lower_timeout_notices_its_loss_fi
             await trio.sleep(3)  # Otherwise a pending touch from the old connection restores the old timeout.
             core, hello = client.shared_session.core, client.shared_session.core.hello
 
-            def lose_reply():
+            def lose_reply(**options):
                 ensemble.network.delay_one_way(node, "holder", 1000)
-                return hello()
+                return hello(**options)
 
             core._requested_timeout_ms, core.hello = 4000, lose_reply
             client.shared_session.dialer.disconnect("a test")

@@ -350,6 +350,7 @@ def test_admin_port_is_opt_in_and_on_loopback(load: Load, text: str) -> None:
 
 
 SAMPLES = {
+    "keep_connections": False,
     "four_letter_words": ["ruok"],
     "super_digest": "super:hash",
     "max_session_timeout_ms": 100_000,

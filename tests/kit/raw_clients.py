@@ -368,7 +368,7 @@ async def _nursery(*, task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 
 @asynccontextmanager
-async def quorum(client_processes: int = 0, **limits: int) -> AsyncIterator[Quorum]:
+async def quorum(client_processes: int = 0, *, keep_connections: bool = True, **limits: int) -> AsyncIterator[Quorum]:
     """Run three serving peers, and check on exit that none has failed."""
     network = MemoryNetwork()
     specs = tuple(
@@ -394,6 +394,7 @@ async def quorum(client_processes: int = 0, **limits: int) -> AsyncIterator[Quor
                 sync_limit_ticks=50,
                 election_settle_ms=50,
                 client_processes=client_processes,
+                keep_connections=keep_connections,
                 limits=Limits(**limits),
             )
             await env.start(nursery, config)

@@ -28,7 +28,8 @@ async def test_silent_leader_is_replaced_within_three_seconds(voters, fault):
     async with open_machines(voters) as it:
         assert await seconds_until_replaced(it, fault) < 3
         [reason] = [each.event.reason for each in it.ended_roles() if each.peer == it.followers[0]]
-        assert f"master {it.leader} for 2.5 s, and no reply to a probe that peers {sorted(it.followers[1:])}" in reason
+        answered = "peer 1" if voters == 3 else "peers 1, 2, 3"
+        assert f"leader {it.leader} for 2.5 s, and no reply to a probe that {answered} answered" in reason
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,8 @@ OURS = {"zk_last_zxid", "zk_frames_refused", "zk_connection_token_deficit", "zk_
     "zk_damage_repaired_count",
     "zk_disk_free_bytes",
     "zk_disk_nearly_full",
+    "zk_leader_change_connections_closed",
+    "zk_leader_change_connections_kept",
     "zk_log_lines_dropped",
     "zk_audit_records_dropped",
     "zk_memory_limit_bytes",

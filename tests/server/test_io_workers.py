@@ -187,7 +187,7 @@ async def test_killed_worker_closes_backpressured_connection() -> None:
 
 @pytest.mark.slow
 async def test_workers_survive_role_change() -> None:
-    async with quorum(client_processes=1) as ensemble:
+    async with quorum(client_processes=1, keep_connections=False) as ensemble:
         leader, home = ensemble.leader, ensemble.peers[ensemble.followers[0]]
         client = await home.client()
         await client.send(create(1, "/a"))

@@ -4,6 +4,7 @@ from tests.protocol.scripts.runner import Command
 from tests.zab.kit import config, payload, reconfig_payload, show, show_all, zx
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation
+from trioquorum.wire.moves import encode_moves
 from trioquorum.wire.quorum import (
     PacketType,
     QuorumPacket,
@@ -38,6 +39,8 @@ def packet(text: str) -> QuorumPacket:
     zxid = zx(number or "0")
     if "members" in extra or kind in ACTIVATES or (extra and kind == PacketType.UPTODATE):
         return QuorumPacket(kind, zxid, config_data(kind, zxid, extra))
+    if kind == PacketType.MOVED:
+        return QuorumPacket(kind, zxid, encode_moves(None, ()))
     if kind in CARRIERS:
         return QuorumPacket(kind, zxid, None if extra == "none" else payload(zx(extra or number)))
     return QuorumPacket(kind, zxid)
