@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.tools.monitor.election_events import SCENARIOS, STORY, at, begins, changes, elected, hears, looks, serves
+from trioquorum.client.blocking import Client
 from trioquorum.events import (
     Event,
     LearnerSynced,
@@ -174,6 +175,23 @@ def test_real_election_explanation_matches_cli(opened: Watched, running: Running
     assert len(steps) > 10
     assert steps - lines == set()
 
+    opened.order(old, "restart")
+    page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
+
+
+def test_kept_connection_is_shown_by_the_page_and_the_command(opened: Watched, running: RunningEnsemble) -> None:
+    page, old = opened.page, opened.leader()
+    survivor = old % 3 + 1
+    report = re.compile(r"kept [1-9]\d* of \d+ client connection")
+    with Client(running.hosts.split(",")[survivor - 1]) as client:
+        client.create("/kept", b"")
+        opened.order(old, "kill")
+        opened.tab("events")
+        expect(page.locator('.log [data-event="connections_kept"]', has_text=report).first).to_be_visible()
+    opened.tab("election")
+    expect(page.locator(".seq-connections_kept", has_text=f"peer {survivor} ")).to_contain_text(report)
+    command = [sys.executable, "-m", "trioquorum", "explain", "--peers", str(running.peers_file)]
+    assert report.search(subprocess.run(command, check=False, capture_output=True, text=True, timeout=60).stdout)
     opened.order(old, "restart")
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
 

@@ -209,6 +209,7 @@ ELECTION_EVENTS: Final = frozenset(
         kinds.VoteHeard,
         kinds.Elected,
         kinds.Established,
+        kinds.ConnectionsKept,
         kinds.MembershipProposed,
         kinds.MembershipChanged,
         kinds.ReadOnlyBegan,

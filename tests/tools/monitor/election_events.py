@@ -2,6 +2,7 @@
 
 from trioquorum.events import (
     Committed,
+    ConnectionsKept,
     Elected,
     Established,
     Event,
@@ -76,6 +77,17 @@ REJOIN = at((0, 3, looks("the peer starts")), (1, 3, begins(3)), (40, 3, elected
 ISOLATION = at((0, 1, looks("no quorum")), (1, 1, begins(1)), (300, 1, hears(3, 3)))
 TRANSFERRED = looks("leader 3 has transferred leadership to peer 2")
 HANDOVER = at((0, 1, TRANSFERRED), (1, 2, TRANSFERRED), (60, 2, serves("leader")), (61, 1, serves("follower")))
+KEPT = ConnectionsKept(kept=5, closed={"local session": 2, "unfinished reply": 1}, resubmitted=1)
+CLOSED = ConnectionsKept(kept=0, closed={"the membership changed": 1}, resubmitted=0)
+STARTED = PeerStarted(peer=1, last_zxid=5, accepted_epoch=1, current_epoch=1)
+NO_CLIENTS = ConnectionsKept(kept=0, closed={}, resubmitted=0)
+
+
+def with_reports(*reports: tuple[int, Event], second_ms: int = 11_000) -> list[PeerEvent]:
+    """Two elections, at 1000 ms and at ``second_ms``, with further events of peer 1 at the given times."""
+    events = STORY + delayed(STORY, second_ms - 1000) + at(*((wall_ms, 1, event) for wall_ms, event in reports))
+    return sorted(events, key=lambda it: it.wall_ms)
+
 
 SCENARIOS = {
     "election": STORY,
@@ -127,6 +139,14 @@ SCENARIOS = {
     "only rejoins": REJOIN + delayed(REJOIN, 10_000),
     "rejoins around an election": REJOIN + delayed(STORY, 10_000) + delayed(REJOIN, 20_000) + delayed(REJOIN, 30_000),
     "election without the winner's events": STORY + delayed([it for it in STORY if it.peer == 1], 10_000),
+    "connections kept": with_reports((1060, KEPT)),
+    "connections kept much later": with_reports((5000, KEPT)),
+    "connections closed during the election": with_reports((1020, CLOSED)),
+    "connections closed after the election": with_reports((1060, CLOSED)),
+    "connections closed before the election": with_reports((10_990, CLOSED)),
+    "connections in two quick elections": with_reports((1060, KEPT), (1490, CLOSED), second_ms=1500),
+    "connections closed by a restart": with_reports((5000, CLOSED), (6000, STARTED)),
+    "no connections": with_reports((990, NO_CLIENTS), (11_060, NO_CLIENTS)),
     "no election": at((0, 1, serves("follower")), (9, 1, Committed(zxid=1))),
 }
 """The inputs of ``test_explaining.py``. ``tests/browser/test_views.py`` runs each through the page's explainer too."""

@@ -1,5 +1,6 @@
 """Plain-language explanations of elections. Add new inputs to ``SCENARIOS``, so that the page is tested too."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,27 @@ def test_rejoin_is_not_reported_as_election(scenario, end):
 )
 def test_only_elections_and_handovers_are_counted_and_nothing_later_is_omitted(scenario, count, began_ms):
     assert [it.began_ms for it in select_recent(elections_of(scenario), count)] == began_ms
+
+
+KEPT = "kept 5 of 8 client connections, and resubmitted 1 write; closed 2 (local session), 1 (unfinished reply)"
+CLOSED = "kept 0 of 1 client connection; closed 1 (the membership changed)"
+
+
+@pytest.mark.parametrize(
+    ("scenario", "reports"),
+    [
+        ("connections kept", [[KEPT], []]),
+        ("connections kept much later", [[KEPT], []]),
+        ("connections closed during the election", [[CLOSED], []]),
+        ("connections closed after the election", [[CLOSED], []]),
+        ("connections closed before the election", [[], [CLOSED]]),
+        ("connections in two quick elections", [[KEPT], [CLOSED]]),
+        ("connections closed by a restart", [[], []]),
+        ("no connections", [[], []]),
+    ],
+)
+def test_kept_connections_are_reported_with_their_own_election(scenario, reports):
+    assert [re.findall(r"peer 1: (kept .*)", "\n".join(explain(it))) for it in elections_of(scenario)] == reports
 
 
 def test_unrelated_events_yield_no_election():

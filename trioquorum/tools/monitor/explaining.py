@@ -4,6 +4,7 @@ This module is pure: events go in, lines of text come out. The page's ``model/el
 explanations, and a test compares the two.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -37,6 +38,7 @@ _ELECTION_EVENTS: Final = (
     kinds.LearnerSynced,
     kinds.SyncReceived,
     kinds.DataUntrusted,
+    kinds.ConnectionsKept,
 )
 
 
@@ -103,7 +105,7 @@ def group_elections(events: Iterable[PeerEvent]) -> list[Election]:
     looking: set[int] = set()
     served: set[int] = set()  # in the current election
     last_ms = 0
-    for it in relevant:
+    for it in _place_connection_reports(relevant):
         begins = isinstance(it.event, kinds.StateChanged) and it.event.new == "looking"
         if begins and not looking and (it.peer in served or it.wall_ms - last_ms > SAME_ELECTION_MS):
             _close(found, current, over=True)
@@ -123,9 +125,37 @@ def group_elections(events: Iterable[PeerEvent]) -> list[Election]:
     return found
 
 
+def _place_connection_reports(events: Iterable[PeerEvent]) -> Iterator[PeerEvent]:
+    """Yield ``events``, with each ``ConnectionsKept`` inside the election that it belongs to.
+
+    A peer reports once for each role that ends. If it can keep no connection, it reports just before it enters LOOKING,
+    so that report is moved after the state change. A report without any connection is omitted.
+    """
+    early: dict[int, kinds.ConnectionsKept] = {}
+    due_ms: dict[int, float] = {}  # until when each peer's report belongs to its latest election
+    for it in events:
+        peer, event, report = it.peer, it.event, None
+        if not isinstance(event, kinds.ConnectionsKept):
+            yield it
+        elif it.wall_ms <= due_ms.pop(peer, -math.inf) or event.kept:
+            report = event
+        else:
+            early[peer] = event
+        if isinstance(event, kinds.StateChanged) and event.new == "looking":
+            if (report := early.pop(peer, None)) is None:
+                due_ms[peer] = math.inf
+        elif isinstance(event, kinds.Established) and peer in due_ms:
+            due_ms[peer] = it.wall_ms + SAME_ELECTION_MS
+        elif isinstance(event, kinds.PeerStarted):
+            early.pop(peer, None)
+        if report is not None and (report.kept or report.closed):
+            yield PeerEvent(wall_ms=it.wall_ms, peer=peer, event=report)
+
+
 def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> None:
     """Append ``current`` to ``found`` as an election, without the events after the last peer resumed serving."""
-    ends = [at for at, it in enumerate(current) if isinstance(it.event, kinds.Established | kinds.LearnerSynced)]
+    final = (kinds.Established, kinds.LearnerSynced, kinds.ConnectionsKept)
+    ends = [at for at, it in enumerate(current) if isinstance(it.event, final)]
     if current:
         kept = current[: ends[-1] + 1] if over and ends else current
         found.append(Election(began_ms=current[0].wall_ms, events=kept, over=over))
@@ -275,10 +305,12 @@ def _describe_link_event(event: Event) -> str:
             return _describe_sync(event)
         case kinds.LearnerSynced():
             return f"peer {event.learner} has confirmed that it stored the history, so it is in sync"
+        case kinds.ConnectionsKept():
+            return _describe_connections(event)
         case kinds.SyncReceived():
             return (
                 f"has stored the leader's history on its disk, where a crash cannot lose it: {event.mode} to "
-                f"{_zxid(event.zxid)}, {_transactions(event.proposals)}"
+                f"{_zxid(event.zxid)}, {_count(event.proposals, 'transaction')}"
             )
     return ""
 
@@ -295,7 +327,7 @@ _PHASES: Final = {
 def _describe_sync(event: kinds.LearnerSyncing) -> str:
     """Explain why a learner is synchronized by DIFF, TRUNC or SNAP, and what it receives."""
     at, target = f"peer {event.learner} is at {_zxid(event.learner_zxid)}", _zxid(event.target_zxid)
-    transactions = _transactions(event.proposals)
+    transactions = _count(event.proposals, "transaction")
     if event.mode == "SNAP":
         because = event.reason and f", because {event.reason}"
         return f"{at} and gets a SNAP, a copy of the whole tree at {target}{because}"
@@ -309,8 +341,16 @@ def _describe_sync(event: kinds.LearnerSyncing) -> str:
     return f"{at} and has only fallen behind, so it gets a DIFF: the {transactions} that it lacks, up to {target}"
 
 
-def _transactions(count: int) -> str:
-    return f"{count} transaction{'' if count == 1 else 's'}"
+def _describe_connections(event: kinds.ConnectionsKept) -> str:
+    text = f"kept {event.kept} of {_count(event.kept + sum(event.closed.values()), 'client connection')}"
+    if event.resubmitted:
+        text += f", and resubmitted {_count(event.resubmitted, 'write')}"
+    closed = ", ".join(f"{number} ({reason})" for reason, number in event.closed.items())
+    return f"{text}; closed {closed}" if closed else text
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:

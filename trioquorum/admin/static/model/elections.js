@@ -1,5 +1,5 @@
 // Groups events into elections, and those into rounds and steps, with each peer's vote at the time. Pure.
-import { advantage, lasted, peersText, sentence } from "./words.js";
+import { advantage, countConnections, lasted, peersText, sentence } from "./words.js";
 
 const TOGETHER_MS = 2000; // a peer that is LOOKING this soon after the others served is in the same election, unless it served too
 
@@ -23,6 +23,7 @@ const ELECTION_EVENTS = new Set([
   "learner_syncing",
   "learner_synced",
   "sync_received",
+  "connections_kept",
 ]);
 /** Whether an event frame may belong to an election. */
 export const isElectionEvent = ({ fact }) => ELECTION_EVENTS.has(fact.event);
@@ -67,7 +68,7 @@ export function electionsOf(frames) {
   const served = new Set(); // in the current election
   let last_ms = -Infinity;
   let causes = [];
-  for (const frame of frames) {
+  for (const frame of placeConnectionReports(frames)) {
     const { fact, peer, wall_ms } = frame;
     if (!ELECTION_EVENTS.has(fact.event)) continue;
     const begins = fact.event === "state_changed" && fact.new === "looking";
@@ -91,9 +92,34 @@ export function electionsOf(frames) {
   return found;
 }
 
+/**
+ * Yield `frames`, with each `connections_kept` inside the election that it belongs to. A peer reports once for each role
+ * that ends. If it can keep no connection, it reports just before it becomes LOOKING, so that report is moved after the
+ * state change. A report without any connection is omitted.
+ */
+function* placeConnectionReports(frames) {
+  const early = new Map();
+  const due_ms = new Map(); // until when each peer's report belongs to its latest election
+  for (const frame of frames) {
+    const { fact, peer, wall_ms } = frame;
+    let report;
+    if (fact.event === "connections_kept") {
+      if (wall_ms <= (due_ms.get(peer) ?? -Infinity) || fact.kept) report = frame;
+      else early.set(peer, frame);
+      due_ms.delete(peer);
+    } else yield frame;
+    if (fact.event === "state_changed" && fact.new === "looking") {
+      report = early.get(peer);
+      if (!early.delete(peer)) due_ms.set(peer, Infinity);
+    } else if (fact.event === "established" && due_ms.has(peer)) due_ms.set(peer, wall_ms + TOGETHER_MS);
+    else if (fact.event === "peer_started") early.delete(peer);
+    if (report && countConnections(report.fact)) yield { ...report, wall_ms };
+  }
+}
+
 /** Build an election from its frames, dropping those after the last peer resumed serving. */
 function described(frames, over) {
-  const ends = frames.findLastIndex(({ fact }) => ["established", "learner_synced"].includes(fact.event));
+  const ends = frames.findLastIndex(({ fact }) => ["established", "learner_synced", "connections_kept"].includes(fact.event));
   const kept = over && ends >= 0 ? frames.slice(0, ends + 1) : frames;
   const began_ms = kept.find(({ fact }) => fact.event === "state_changed" && fact.new === "looking").wall_ms;
   const of = (event) => kept.filter(({ fact }) => fact.event === event);

@@ -95,6 +95,15 @@ function syncing(fact) {
 const received = (fact) =>
   `has stored the leader's history on its disk, where a crash cannot lose it: ${fact.mode} to ${zxidText(fact.zxid)}, ${count(fact.proposals, "transaction")}`;
 
+/** The number of client connections in a `connections_kept` event, kept or closed. */
+export const countConnections = ({ kept, closed }) => Object.values(closed).reduce((sum, number) => sum + number, kept);
+
+function connectionsKept(fact) {
+  const resubmitted = fact.resubmitted ? `, and resubmitted ${count(fact.resubmitted, "write")}` : "";
+  const closed = Object.entries(fact.closed).map(([reason, number]) => `${number} (${reason})`).join(", ");
+  return `kept ${fact.kept} of ${count(countConnections(fact), "client connection")}${resubmitted}${closed && `; closed ${closed}`}`;
+}
+
 const members = (fact) =>
   `version ${fact.version}: ${peersText(fact.voters)} vote, ${peersText(fact.observers)} observe`;
 
@@ -111,6 +120,7 @@ const SENTENCES = {
   elected,
   phase_changed: phase,
   established,
+  connections_kept: connectionsKept,
   read_only_began: () => "has been without a leader long enough to accept read-only clients",
   // Links and learners
   link_up: (fact) => `${fact.kind} link with peer ${fact.peer}`,
@@ -282,6 +292,7 @@ export const GROUPS = [
       "vote_changed",
       "elected",
       "established",
+      "connections_kept",
       "read_only_began",
       "data_untrusted",
       "page_lost",

@@ -1,7 +1,7 @@
 // A sequence diagram: one lifeline per peer, time downwards, votes as arrows, changes of vote and role as marks.
 import { colour, svg } from "./dom.js";
 import { lifeAfter } from "../model/elections.js";
-import { advantage } from "../model/words.js";
+import { advantage, countConnections } from "../model/words.js";
 
 const COLUMN_MIN = 88;
 const COLUMN_MAX = 220;
@@ -18,6 +18,7 @@ const MARKS = {
   vote_changed: (fact) => `now for ${fact.leader}`,
   elected: (fact, isJoin) => `${isJoin ? "finds" : "★ elects"} ${fact.leader}`,
   established: (fact) => `serves, epoch ${fact.epoch}`,
+  connections_kept: (fact) => `kept ${fact.kept}/${countConnections(fact)} clients`,
   peer_started: () => "starts",
   peer_stopped: () => "✕ stops",
   page_lost: () => "✕ unreachable",
