@@ -127,6 +127,7 @@ async def test_interrupted_rewrite_leaves_the_proposal_in_force(failing, tmp_pat
     assert not list(tmp_path.glob(".*"))
 
 
+@pytest.mark.realtime
 async def test_unwritable_files_are_reported_once_and_written_later(tmp_path, monkeypatch):
     monkeypatch.setattr("trioquorum.peer.dynamic_file.RETRY_INTERVAL_S", 0.01)
     file = write_files(tmp_path, f"{ME}\n{OTHERS}")

@@ -16,6 +16,8 @@ from trioquorum.polling import backends
 from trioquorum.polling.dispatch import PolledSockets
 from trioquorum.polling.poller import polled_sockets, run
 
+pytestmark = pytest.mark.realtime
+
 needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="not applicable: this system has no epoll")
 
 
@@ -330,7 +332,6 @@ async def test_linger_does_not_delay_runnable_task(nursery: trio.Nursery, pipes:
     nursery.cancel_scope.cancel()
 
 
-@pytest.mark.realtime
 @needs_epoll
 @pytest.mark.parametrize("busy", ["not", "by the next round", "by calls again"])
 async def test_poller_yields_when_trio_descriptor_is_ready(nursery: trio.Nursery, pipes: list[Pipe], busy: str) -> None:

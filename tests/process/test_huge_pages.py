@@ -55,5 +55,5 @@ async def test_collapse_is_skipped_without_huge_page_support(
     monkeypatch.setattr(huge_pages, "THP_SETTING", tmp_path / "enabled")
     if switch is not None:
         huge_pages.THP_SETTING.write_text(switch)
-    with trio.fail_after(1):
+    with trio.fail_after(30):
         await huge_pages.collapse_memory()

@@ -1,8 +1,8 @@
 """``--again``: after the run, retry once the tests that a busy machine may have failed.
 
-A busy machine can make any test exceed its timeout. It can also fail a test that is marked ``realtime``, which waits
-for sockets, threads or processes. It cannot change the result of a test on the mock clock, so a test that created a
-``MockClock`` is retried only after a timeout, even in a module that is marked as a whole.
+A busy machine can make any test exceed pytest's timeout, or a ``trio.fail_after`` on the real clock. It can also fail a
+test that is marked ``realtime``, which waits for sockets, threads or processes. It cannot change the result of a test
+on the mock clock, so a test that created a ``MockClock`` is retried only after pytest's timeout, whatever its marks.
 
 A leak (``ResourceWarning``) is never retried. Python reports it during a later test, which would pass alone.
 
@@ -32,6 +32,7 @@ _HAS_FAILED = pytest.StashKey[bool]()
 
 # Lines of a formatted traceback, because Trio, Hypothesis and pytest wrap these errors in groups and chains.
 _TIMEOUT = re.compile(r"^[ |]*Failed: Timeout \(?>", re.MULTILINE)
+_TRIO_TIMEOUT = re.compile(r"^[ |]*trio\.TooSlowError\b", re.MULTILINE)
 _LEAK = re.compile(r"^[ |]*ResourceWarning: ", re.MULTILINE)
 
 
@@ -83,7 +84,8 @@ def _find_obstacle(item, error):
     """Return the reason why a failed test must not be retried, or an empty string. ``error`` is its traceback."""
     if _LEAK.search(error):
         return "reported a leak, perhaps of an earlier test; -p tests.kit.plugins.leaks finds that test"
-    is_realtime = item.get_closest_marker("realtime") is not None and _USED_MOCK_CLOCK not in item.stash
+    depends_on_time = item.get_closest_marker("realtime") is not None or _TRIO_TIMEOUT.search(error)
+    is_realtime = depends_on_time and _USED_MOCK_CLOCK not in item.stash
     return "" if is_realtime or _TIMEOUT.search(error) else "does not depend on real time"
 
 

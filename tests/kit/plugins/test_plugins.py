@@ -165,6 +165,13 @@ def test_leak_is_never_retried(run, options, blamed):
     assert re.findall(r"^not retried: test_it.py::(\w+) reported a leak", result.stdout, re.MULTILINE) == [blamed]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("fixture", "is_retried"), [("", True), ("autojump_clock", False)])
+def test_trio_timeout_is_retried_only_on_the_real_clock(run, fixture, is_retried):
+    source = f"import trio\nasync def test_it({fixture}):\n    with trio.fail_after(0): await trio.sleep(1)\n"
+    assert ("RETRIED" in run(source, "--again").stdout) == is_retried
+
+
 SKIPS = """
 import pytest
 
