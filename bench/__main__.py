@@ -22,6 +22,7 @@ from bench.harness.warm_up import LIMIT_S, LimitOption
 from bench.harness.workload import Workload, chosen, suites
 from bench.scenarios import (
     distance as distances,
+    failover_clients as disturbed,
     history as searched,
     idle as idle_cost,
     memory as used_memory,
@@ -190,16 +191,20 @@ def silent_failover(
     rounds: Rounds = 3, warm_up_s: LimitOption = LIMIT_S, plain: Plain = None, folder: Folder = None
 ) -> None:
     """Freeze the leader, and measure the pause of writes and the lost locks, next to ZooKeeper and etcd."""
-    kinds: list[type[Servers]] = [*_with_java()]
-    if plain is not None:
-        kinds.append(trioquorum_of("plain build", plain.resolve()))
-    if shutil.which("etcd") and shutil.which("etcdctl"):
-        kinds.append(etcd.Etcd)
-    else:
-        typer.echo("no etcd or etcdctl on PATH: that comparison is skipped", err=True)
     with _scratch(folder) as scratch:
-        samples = frozen.run(kinds, rounds, warm_up_s, scratch)
+        samples = frozen.run(_with_java_and_etcd(plain), rounds, warm_up_s, scratch)
     Lines(None).add_samples("silent-failover", samples)
+    typer.echo(idle_cost.summary(samples))
+
+
+@app.command()
+def failover_clients(
+    rounds: Rounds = 3, warm_up_s: LimitOption = LIMIT_S, plain: Plain = None, folder: Folder = None
+) -> None:
+    """Stop and kill the leader, and count disconnects and failed calls, next to ZooKeeper and etcd."""
+    with _scratch(folder) as scratch:
+        samples = disturbed.run(_with_java_and_etcd(plain), rounds, warm_up_s, scratch)
+    Lines(None).add_samples("failover-clients", samples)
     typer.echo(idle_cost.summary(samples))
 
 
@@ -225,6 +230,18 @@ def _with_java() -> list[type[ZooKeepers]]:
         return [Trioquorum, java.JavaZooKeeper]
     typer.echo(missing, err=True)
     return [Trioquorum]
+
+
+def _with_java_and_etcd(plain: Path | None) -> list[type[Servers]]:
+    """Return the server types for a failover: the installed ones, and the build in the checkout ``plain``."""
+    kinds: list[type[Servers]] = [*_with_java()]
+    if plain is not None:
+        kinds.append(trioquorum_of("plain build", plain.resolve()))
+    if shutil.which("etcd") and shutil.which("etcdctl"):
+        kinds.append(etcd.Etcd)
+    else:
+        typer.echo("no etcd or etcdctl on PATH: that comparison is skipped", err=True)
+    return kinds
 
 
 def _workloads(names: list[str] | None, seconds: float | None) -> dict[str, Workload]:

@@ -15,6 +15,7 @@ from bench.servers.base import HOST, Servers
 
 VALUE_BYTES_MAX: Final = 15_000
 """The generator sends one frame for each request."""
+PUT_BODY: Final = b'{"key": "YQ==", "value": "YQ=="}'
 _QUOTA_BYTES: Final = 8 << 30
 _TIMEOUT_S: Final = 5.0
 
@@ -86,7 +87,7 @@ class Etcd(Servers):
 
     def try_write(self, i: int, timeout_s: float = _TIMEOUT_S) -> bool:
         """Send one put to peer ``i``, and return whether it was acknowledged."""
-        return b'"revision"' in self._ask(i, "v3/kv/put", b'{"key": "YQ==", "value": "YQ=="}', timeout_s)
+        return b'"revision"' in self._ask(i, "v3/kv/put", PUT_BODY, timeout_s)
 
     def _metrics(self, i: int) -> Iterator[tuple[str, float]]:
         """Yield the metrics of peer ``i`` that have no labels; none if it does not respond."""

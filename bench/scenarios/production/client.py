@@ -110,7 +110,6 @@ class Session:
 
     def __init__(self, load: Load, first_port: int) -> None:
         self.connected = self.expired = False
-        self.reconnects = 0
         self.on_event: Callable[[], None] | None = None
         self.watched: list[str] = []
         """The paths whose data watches are set again after a reconnect."""
@@ -119,6 +118,7 @@ class Session:
         self._session = wire.Session()
         self._xid = self._zxid = self._attempts = 0
         self._closing = False
+        self._repeated: Request | None = None
         self._callbacks: deque[Callable[[bytes], object] | None] = deque()
         self._connect()
         load.call_later(random.uniform(0, SESSION_TIMEOUT_S / 3), self._ping)
@@ -129,6 +129,20 @@ class Session:
             self._xid += 1
             self._callbacks.append(on_reply)
             self._write(wire.request(self._xid, *request))
+
+    def send_until_answered(self, request: Request) -> None:
+        """Send the session's only request in flight, and send it again after each reconnect."""
+
+        def forget(_: bytes) -> None:
+            self._repeated = None
+
+        self._repeated = request
+        if self.connected:
+            self.send(request, forget)
+
+    def is_answered(self) -> bool:
+        """Return whether the request of ``send_until_answered`` has its reply, or the session has expired."""
+        return self._repeated is None or self.expired
 
     def call_all(self, requests: Iterable[Request]) -> None:
         """Send ``requests`` in a pipeline, and wait for the last reply."""
@@ -180,6 +194,8 @@ class Session:
         self._sock.close()
         self.connected = False
         self._load.reconnecting.discard(self)
+        if self._repeated is not None:
+            self._callbacks.clear()
         if self._callbacks and not self._closing:
             raise wire.ServerRefused("the connection was lost with requests in flight")
         self._load.call_later(
@@ -231,7 +247,6 @@ class Session:
 
     def _on_connected(self, frame: bytes) -> None:
         self._load.reconnecting.discard(self)
-        self.reconnects += self._session.id != 0
         try:
             self._session = wire.connected(frame[4:])
         except wire.ServerRefused:
@@ -241,6 +256,8 @@ class Session:
         if self.watched:
             body = wire.set_watches_body(self._zxid, *self.watched)
             self._write(wire.request(wire.SET_WATCHES_XID, wire.SET_WATCHES, body))
+        if self._repeated is not None:
+            self.send_until_answered(self._repeated)
 
     def _on_reply(self, frame: bytes) -> None:
         _, xid, zxid, error = wire.REPLY.unpack_from(frame)

@@ -12,7 +12,7 @@ from bench.harness import machine
 from bench.harness.loads import memory
 from bench.harness.warm_up import JitMeter, WarmUp
 from bench.scenarios.lifecycle import remove_follower
-from bench.scenarios.production.client import Load
+from bench.scenarios.production.client import Load, Session
 from bench.scenarios.production.ensembles import JavaEnsemble
 from bench.scenarios.production.workloads import MULTI, STEADY, VALUE, create, get, multi, set_data, succeeded, sync
 from bench.servers.base import followers_first
@@ -86,7 +86,7 @@ def _take_turn(load: Load, seconds: float) -> float:
 
 
 def storm(ensemble: JavaEnsemble, count: int, seconds: float, warm_up: WarmUp) -> tuple[Figures, None]:
-    """Kill the leader under ``count`` sessions with watches, and wait until each has reconnected or expired.
+    """Kill the leader under ``count`` sessions with watches, and wait until each is served or has expired.
 
     Each storm replaces a JVM with a cold one, so the ensemble first warms up with ``set``, in rounds of ``seconds``.
     """
@@ -94,21 +94,11 @@ def storm(ensemble: JavaEnsemble, count: int, seconds: float, warm_up: WarmUp) -
         STEADY["set"](load, next(_roots))
         jit_share = warm_up.warm_again(partial(_steady_round, {ensemble: load}, seconds))
     with closing(ensemble.new_load()) as load:
-        root, sessions = next(_roots), load.open(count)
-        paths = [f"{root}/{n}" for n in range(WATCHES_PER_SESSION)]
-        sessions[0].call_all(map(create, [root, *paths]))
-        for at in range(0, count, _SESSIONS_IN_FLIGHT):
-            batch = sessions[at : at + _SESSIONS_IN_FLIGHT]
-            for session in batch:
-                session.watched = paths
-                for request in (sync(root), *(get(path, watch=True) for path in paths)):
-                    session.send(request)
-            for session in batch:
-                session.call_all([])
+        sessions = open_watchers(load, count)
         leader = followers_first(ensemble.wait_serving())[-1]
         ensemble.kill(leader)
         cpu_s, began = ensemble.cpu_s(), time.monotonic()
-        load.wait(lambda: all(session.expired or (session.reconnects and session.connected) for session in sessions))
+        wait_until_served(load, sessions)
         figures = {
             "s until all are back": time.monotonic() - began,
             "CPU s": ensemble.cpu_s() - cpu_s,
@@ -117,6 +107,30 @@ def storm(ensemble: JavaEnsemble, count: int, seconds: float, warm_up: WarmUp) -
         }
     ensemble.start(leader)
     return figures | jit_share, None
+
+
+def open_watchers(load: Load, count: int) -> list[Session]:
+    """Open ``count`` sessions, spread over all servers, with ``WATCHES_PER_SESSION`` watches each."""
+    root, sessions = next(_roots), load.open(count)
+    paths = [f"{root}/{n}" for n in range(WATCHES_PER_SESSION)]
+    sessions[0].call_all(map(create, [root, *paths]))
+    for at in range(0, count, _SESSIONS_IN_FLIGHT):
+        batch = sessions[at : at + _SESSIONS_IN_FLIGHT]
+        for session in batch:
+            session.watched = paths
+            for request in (sync(root), *(get(path, watch=True) for path in paths)):
+                session.send(request)
+        for session in batch:
+            session.call_all([])
+    return sessions
+
+
+def wait_until_served(load: Load, sessions: list[Session]) -> None:
+    """Wait until each session has expired or has completed a sync, which needs a leader, on any connection."""
+    for session in sessions:
+        session.send_until_answered(sync("/"))
+    for session in sessions:
+        load.wait(session.is_answered)
 
 
 def fill(ensemble: JavaEnsemble, znodes: int) -> Figures:
