@@ -203,6 +203,17 @@ async def test_resuming_does_not_postpone_the_expiry_of_a_silent_session(autojum
     assert await measure(()) == pytest.approx(await measure((1, 2, 3)), abs=0.5)
 
 
+async def test_pings_of_kept_connections_are_not_a_reconnect_storm(autojump_clock):
+    async with open_stage() as it:
+        clients = [await it.connect(1, timeout_ms=40_000) for _ in range(60)]
+        dead = await it.connect(it.leader, timeout_ms=4000)
+        await it.crash_leader(5 * LINK_S)
+        for client in clients:
+            await call(client, PING)
+            await trio.sleep(0.15)
+        assert it.events[1, SessionClosed] == [SessionClosed(session=dead.session)]
+
+
 async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):
     async with open_stage() as it:
         client = await it.connect(1)

@@ -149,7 +149,7 @@ def test_no_session_expires_while_a_reconnect_storm_lasts_and_dead_ones_do_after
         due = min(now_ms // 5, 10_000)
         # The clients that are back send a ping every four seconds.
         for session in range(1 if now_ms % 4000 == 0 else returned + 1, due + 1):
-            assert tracker.touch(session, now_ms)
+            assert tracker.reconnect(session, now_ms)
         returned = due
         expired_at |= dict.fromkeys(tracker.expired_excluding_pauses(now_ms), now_ms)
     assert expired_at.keys() == {-1, 0}
@@ -169,9 +169,22 @@ def test_reconnect_storm_needs_enough_reconnects_within_its_window(tick_ms, wind
         tracker.inherit(session, 10_000, 0)
     [deadline_ms] = tracker.deadlines()
     for session in range(1, reconnects + 1):
-        tracker.touch(session, deadline_ms - window_ms - excess_ms)
+        tracker.reconnect(session, deadline_ms - window_ms - excess_ms)
     tracker.start_ticks(deadline_ms - tick_ms)
     assert tracker.expired_excluding_pauses(deadline_ms) == expired
+
+
+@pytest.mark.parametrize("before", ["touched", "closing", "removed"])
+def test_only_the_first_contact_of_a_live_session_counts_towards_a_storm(before) -> None:
+    tracker = SessionTracker(1000)
+    for session in range(STORM_RECONNECTS + 1):
+        tracker.inherit(session, 4000, 0)
+    steps = {"touched": lambda it: tracker.touch(it, 4000), "closing": tracker.set_closing, "removed": tracker.remove}
+    for session in range(1, STORM_RECONNECTS + 1):
+        steps[before](session)
+        assert tracker.reconnect(session, 4000) == (before == "touched")
+    tracker.start_ticks(4000)
+    assert tracker.expired_excluding_pauses(5000) == [0]
 
 
 def test_busy_and_new_sessions_do_not_keep_a_dead_inherited_one_alive() -> None:

@@ -25,7 +25,7 @@ def find_obstacle(service: Service, client: ClientState) -> Reason | None:
     is_overtaken, has_unfinished_reply = False, client.slicing
     if client.started:
         overtaken = service.overtaken.get(client)
-        is_overtaken = any(entry is overtaken for entry in client.waiting)
+        is_overtaken = any(entry[2] is overtaken for entry in client.waiting)
         # A read at the head of the queue waits for a transaction that is being applied in slices.
         has_unfinished_reply |= client.waiting[0][0] not in _SENT_TO_LEADER
         has_unfinished_reply |= any(entry[0] == READY_REPLY_OP for entry in client.waiting)

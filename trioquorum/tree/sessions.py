@@ -74,18 +74,23 @@ class SessionTracker:
         self._buckets.setdefault(deadline, set()).add(session)
 
     def inherit(self, session: int, timeout_ms: int, now_ms: int) -> None:
-        """Start tracking a session of an earlier term, whose client has yet to reconnect."""
+        """Start tracking a session of an earlier term, whose client has not been heard since."""
         self.add(session, timeout_ms, now_ms)
         self._sessions[session].inherited = True
+
+    def reconnect(self, session: int, now_ms: int, timeout_ms: int | None = None) -> bool:
+        """Touch a session for a handshake, which counts towards a reconnect storm. Kept connections need none."""
+        known = self._sessions.get(session)
+        if known is not None and known.inherited and not known.closing:
+            self._reconnect_times_ms.append(now_ms)
+        return self.touch(session, now_ms, timeout_ms)
 
     def touch(self, session: int, now_ms: int, timeout_ms: int | None = None) -> bool:
         """Extend the deadline of an active session. Return False if it is unknown, expired or closing."""
         known = self._sessions.get(session)
         if known is None or known.closing:
             return False
-        if known.inherited:
-            known.inherited = False
-            self._reconnect_times_ms.append(now_ms)
+        known.inherited = False
         if timeout_ms is None:
             timeout_ms = known.timeout_ms
         elif timeout_ms != known.timeout_ms:
