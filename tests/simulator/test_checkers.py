@@ -5,6 +5,7 @@ The histories are made by hand, transaction by transaction and call by call.
 
 import random
 import re
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -124,6 +125,23 @@ def test_accepts_lost_write_rejected_out_of_order(code: Code) -> None:
     story.creates(A, "/a")
     story.txn(A, lost.xid, Op.ERROR, ErrorTxn(code))
     story.check()
+
+
+@pytest.mark.parametrize("within_epoch", [False, True])
+@pytest.mark.parametrize("sent_before_its_epoch", [False, True])
+@pytest.mark.parametrize("takes_effect", [False, True])
+def test_lost_write_after_a_read_on_a_newer_connection(within_epoch, sent_before_its_epoch, takes_effect):
+    story = two_sessions()
+    story.creates(A, "/a")
+    story.now = 2.0
+    lost = story.ends(story.begins(B, Op.DELETE, PathVersionRequest("/a", -1)), None)
+    reconnects(story)
+    story.gets(B, "/a", 3, b"", story.stat("/a"))
+    story.txn(B, lost.xid, *((Op.DELETE, DeleteTxn("/a")) if takes_effect else (Op.ERROR, ErrorTxn(Code.SESSIONMOVED))))
+    established_at = {0: 3.0 if sent_before_its_epoch else 1.0}
+    is_wrong = takes_effect and (within_epoch or sent_before_its_epoch)
+    with pytest.raises(InvariantViolation, match="its session's earlier writes") if is_wrong else nullcontext():
+        replies.check_reads_cover_own_writes(story.history, story.truth(), established_at, within_epoch=within_epoch)
 
 
 def test_detects_unjustified_write_error() -> None:

@@ -11,6 +11,7 @@ import trio
 from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import DamageFound, Event
 from trioquorum.invariants import invariant
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.plan import CLIENTS, Fault, Plan
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.storage.provenance import INITIALIZE_MARKER
@@ -54,6 +55,7 @@ class Nemesis:
     - ``first_fault_at``: the start of the first fault.
     - ``first_disconnecting_fault_at``: the start of the first fault that may block a client's heartbeats.
     - ``still``: the intervals in which the leader was paused.
+    - ``thawed_at``: the end of each peer's last pause.
     - ``detected_by``: when peers will have detected every dead link.
     - ``peer_faults_effective_until``: until then, client activity at a follower may not have reached the leader.
     - ``ended_at``: when the last fault of each kind ended; ``lasting`` holds the faults that are still active.
@@ -78,6 +80,7 @@ class Nemesis:
         self.rng = random.Random(f"nemesis/{plan.seed}")
         self._power_cut_rng = random.Random(f"powers/{plan.seed}")
         self.ensemble: MemoryEnsemble
+        self.history: ClientHistory  # records the clients that faults bring
         self._nursery: trio.Nursery
         self.failing: set[int] = set()  # peers whose disks may return errors
         self.damaged: set[int] = set()  # peers that lost data that the others still have
@@ -88,6 +91,7 @@ class Nemesis:
         self.first_fault_at = self.first_disconnecting_fault_at = math.inf
         self.detected_by = self.peer_faults_effective_until = 0.0
         self.still: list[tuple[float, float]] = []
+        self.thawed_at: dict[int, float] = {}
         self.lasting: set[Fault] = set()
         self.ended_at: dict[str, float] = {}
         self._freezes: dict[int, list[float]] = {}  # start times of each peer's pauses
@@ -254,6 +258,7 @@ class Nemesis:
             self.frozen.discard(peer)
             schedule().thaw(self.node(peer))
             began, now = self._freezes[peer], trio.current_time()
+            self.thawed_at[peer] = now
             if len(began) >= STALLS:
                 # The peer expects further pauses for as long again, and may hand over leadership meanwhile.
                 self.detected_by = max(self.detected_by, 2 * now - began[0] + HANDOVER_POLL_S)

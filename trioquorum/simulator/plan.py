@@ -144,13 +144,18 @@ AT_MOMENT: Final = "at_moment"
 TRIGGERED_FAULT_SHARE: Final = 0.4
 """Fraction of plans with event-triggered faults, in addition to the timed ones."""
 
-KINDS: Final = (*NETWORK, *RARE_KINDS, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *GRAY_FAILURES)
+CONNECTIONS: Final = ("abandon", "interrupt")
+"""Leader changes that are timed against a client's connection, which are drawn separately."""
+CONNECTIONS_SHARE: Final = 0.2
+"""Fraction of plans with such leader changes."""
+
+KINDS: Final = (*NETWORK, *RARE_KINDS, *DISK, *PROCESS, AT_MOMENT, STAND_STILL, *CLIENTS, *GRAY_FAILURES, *CONNECTIONS)
 GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "all": KINDS,
     "none": (),
     "network": (*NETWORK, "dead_links", *CLIENTS, "half_sick", "far_peer"),
     "disk": (*DISK, "void_promise", "hung_disk"),
-    "process": (*PROCESS, "overtaken", "hand_over", "vanish", AT_MOMENT, STAND_STILL, "in_turns"),
+    "process": (*PROCESS, "overtaken", "hand_over", "vanish", AT_MOMENT, STAND_STILL, "in_turns", *CONNECTIONS),
     "operators": (NEW_LIST, "empty_disk"),
 }
 
@@ -271,6 +276,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         simple = not (self.reconfigures or self.groups or self.alone or "oracle_path" in self.settings)
         return simple and any(fault.kind == NEW_LIST for fault in self.faults)
 
+    @property
+    def reports_all_moves(self) -> bool:
+        """Whether every possible leader reports reconnects, and makes their clients wait (quorum-protocol §29)."""
+        exceptions = self.closing_peers or self.java or self.alone or "oracle_path" in self.settings
+        return bool(self.settings.get(KEEP_CONNECTIONS)) and not exceptions
+
     def keeps_connections(self, peer: int) -> bool:
         """Return the value of ``keep_connections`` for a peer."""
         return bool(self.settings.get(KEEP_CONNECTIONS)) and peer not in self.closing_peers
@@ -358,7 +369,8 @@ def draw(
         + (_full_partition(rare, length_s, kinds) if settings.get(READ_ONLY) else ())
         + tuple(fault for kind in RARE_KINDS for fault in _rare_faults(kind, seed, length_s, kinds))
         + _triggered_faults(seed, length_s, kinds)
-        + _client_faults(seed, length_s, kinds),
+        + _client_faults(seed, length_s, kinds)
+        + _connection_faults(seed, length_s, kinds),
         rolls_back=not plain and "empty_disk" in kinds and random.Random(f"rollback/{seed}").random() < ROLLBACK_SHARE,
     )
     plan = _with_gray_failures(_with_corner_case(_with_options(plan, more), kinds), kinds)
@@ -618,6 +630,24 @@ def _client_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fa
     return tuple(fault for fault in faults if fault.kind in kinds)
 
 
+def _connection_faults(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
+    """Draw a few faults of the kinds in ``CONNECTIONS``; none in most plans."""
+    rng = random.Random(f"connections/{seed}")
+    count = rng.choice((2, 4, 6)) if rng.random() < CONNECTIONS_SHARE else 0
+    faults = [
+        Fault(
+            at_s=round(rng.uniform(0.1, 0.9) * length_s, 3),
+            kind=rng.choice(CONNECTIONS),
+            lasts_s=round(rng.uniform(2.0, 5.0), 3),
+            a=round(rng.random(), 4),
+            b=round(rng.random(), 4),
+            size=round(rng.random(), 4),
+        )
+        for _ in range(count)
+    ]
+    return tuple(fault for fault in faults if fault.kind in kinds)
+
+
 def _leader_pauses(seed: int, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
     """Draw a few pauses of the leader; none in most plans."""
     rng = random.Random(f"stand still/{seed}")
@@ -662,7 +692,7 @@ def _limits(rng: random.Random) -> dict[str, int]:
 
 
 def _random_faults(rng: random.Random, length_s: float, kinds: Sequence[str]) -> tuple[Fault, ...]:
-    usual = [kind for kind in KINDS if kind not in (*RARE_KINDS, *CLIENTS, *GRAY_FAILURES, AT_MOMENT, STAND_STILL)]
+    usual = (*NETWORK, *DISK, *PROCESS)
     # Draw for every kind, enabled or not, so that disabling some kinds leaves the other faults unchanged.
     present = {kind: rng.random() < 0.35 for kind in usual}
     quiet = rng.random() < 0.05

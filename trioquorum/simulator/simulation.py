@@ -44,6 +44,7 @@ from trioquorum.limits import Limits, Throttles
 from trioquorum.peer.following import UNANSWERED_PROBE
 from trioquorum.simulator import gray_failures, lasting_faults, pressure, protocol_probes, quiescent_checks, rollbacks
 from trioquorum.simulator.checkers import check_history, liveness, replies, sessions, trees
+from trioquorum.simulator.checkers.parking import ParkingChecker
 from trioquorum.simulator.checkers.recovery import EpochRecoveryChecker, check_truncation
 from trioquorum.simulator.committed_history import CommittedHistory, committed
 from trioquorum.simulator.convergence import converged_tree
@@ -55,7 +56,7 @@ from trioquorum.simulator.faults.network import heartbeat_timeout_s
 from trioquorum.simulator.history import Call, ClientHistory, SessionRecord
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.simulator.nemesis import REVIVE_S, Nemesis
-from trioquorum.simulator.plan import READ_ONLY, Plan
+from trioquorum.simulator.plan import KEEP_CONNECTIONS, READ_ONLY, Plan
 from trioquorum.simulator.trace import LineSink as LineSink, Trace as Trace
 from trioquorum.simulator.workload_context import SimulatedWorkloadContext
 from trioquorum.simulator.workloads import ALL_WORKLOADS, Workload, reconfig
@@ -121,6 +122,9 @@ class Run:
         self.network = new_network()
         self.network.sleep_with(seeded.Sleeper)
         self.nemesis = Nemesis(plan, self._faults, self.report.counts, self._disk, self.network, INJECTORS)
+        self._parking_checker = ParkingChecker(self.nemesis)
+        self.network.tap = self._parking_checker.on_frame
+        self._established_at: dict[int, float] = {}  # by epoch
         self._archive: dict[int, bytes] = {}
 
     async def main(self) -> None:
@@ -129,7 +133,7 @@ class Run:
         Raises:
             Exception: any error or violated rule that ends the run.
         """
-        self.history = ClientHistory()
+        self.history = self.nemesis.history = ClientHistory()
         try:
             with self.protocol_rules.listening():
                 async with self._ensemble() as ensemble:
@@ -189,6 +193,7 @@ class Run:
             ensemble.subscribe(gray_failures.ProgressMonitor(self.nemesis).on_event)
             ensemble.subscribe(partial(self._recovery_checker.event, ensemble.peers))
             ensemble.subscribe(self._audit_checker.on_event)
+            ensemble.subscribe(partial(self._parking_checker.on_event, ensemble.peers))
             if plan.java:
                 emulate_java(ensemble, plan.java, plan.seed)
             if settings.oracle_path:
@@ -259,6 +264,7 @@ class Run:
         if isinstance(event, SessionExpired) and event.session in self.clients and self.leader_sees_client_activity():
             sessions.check_client_gave_up(self.clients[event.session], peer)
         if isinstance(event, Established):
+            self._established_at.setdefault(event.epoch, trio.current_time())
             self.serving_since[peer] = event.zxid
             self._newest_epoch = max(self._newest_epoch, event.epoch)
             self.report.elections += event.role == "leader"
@@ -291,6 +297,8 @@ class Run:
         self.phase = "safety"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._record_first_serving, ensemble)
+            if self.plan.settings.get(KEEP_CONNECTIONS):
+                nursery.start_soon(self._parking_checker.poll, lambda: self.over)
             for workload, end in zip(workloads, ended, strict=True):
                 nursery.start_soon(_run_workload, workload, end, name=f"workload {workload.name}")
             with trio.move_on_after(self.plan.safety_s):
@@ -398,6 +406,7 @@ class Run:
         self.report.transactions = len(ensemble.safety.history)
         settings = self.plan.settings
         self.protocol_rules.check(oracle="oracle_path" in settings, forced="force_snapshot_sync" in settings)
+        self._parking_checker.check()
         self._check_counters(ensemble.safety.history)
         if "epoch_txns_max" in self.plan.limits:
             await trio.sleep(CALM_S)  # The clients' last writes may have filled the epoch; wait for the next one.
@@ -418,6 +427,8 @@ class Run:
         )
         unused_ms = float(settings.get("container_unused_ms_max", math.inf))
         check_history(self.history, truth, clock_skew_ms=self.nemesis.clock_skew_ms, unused_ms=unused_ms)
+        within_epoch = self.plan.reports_all_moves
+        replies.check_reads_cover_own_writes(self.history, truth, self._established_at, within_epoch=within_epoch)
         replies.check_refusals_have_causes(self.history, self._refusal_causes())
         if not self.plan.reconfigures:  # A reconfiguration may end roles at any time (quorum-protocol §19.6).
             config = ensemble.peers[1].config

@@ -29,6 +29,7 @@ from trioquorum.wire.txn import (
     SetDataTxn,
     Txn,
 )
+from trioquorum.wire.zxid import zxid_epoch
 
 # Predicts the outcome of a write from the preceding tree: which operation fails, and with which code.
 #
@@ -323,6 +324,33 @@ def check_refusals_have_causes(history: ClientHistory, causes: Mapping[Code, boo
         if call.op in WRITE_CODES and call.failed and call.error is not None:
             rule = "a write is refused only for a cause that exists"
             invariant(causes.get(call.error, True), rule, client=call.client, xid=call.xid, told=call.error.name)
+
+
+def check_reads_cover_own_writes(
+    history: ClientHistory, truth: CommittedHistory, established_at: Mapping[int, float], *, within_epoch: bool
+) -> None:
+    """Check that a write without a reply takes effect before the later reads of its session, or never.
+
+    A lock recipe relies on that to find its znode after a reconnect. The rule always covers a write that was sent
+    before its epoch began, at the time in ``established_at``. It covers all writes if ``within_epoch`` is true, which
+    needs leaders that report reconnects (quorum-protocol §29).
+
+    Raises:
+        InvariantViolation: a write took effect after its session had read on a newer connection.
+    """
+    if truth.local:  # Local sessions have no owner (client-protocol §17.9).
+        return
+    committed = Committed(history, truth)
+    newest: dict[int, int] = {}  # by session
+    for call in history.all_calls():
+        written = newest.get(call.session, 0)
+        if call.op in READS and call.zxid is not None and not (call.apart or call.read_only):
+            rule = "a read shows its session's earlier writes"
+            invariant(call.zxid >= written, rule, client=call.client, xid=call.xid, zxid=written, read_at=call.zxid)
+        elif call.op in WRITE_CODES and (txn := committed.of(call)) is not None and _txn_refusal(txn) is None:
+            zxid = txn.header.zxid
+            if within_epoch or call.began_at < established_at.get(zxid_epoch(zxid), 0.0):
+                newest[call.session] = max(written, zxid)
 
 
 def _check_at_most_once(history: ClientHistory, truth: CommittedHistory) -> None:

@@ -14,6 +14,7 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
 from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
 from trioquorum.storage.database import Database
@@ -104,6 +105,12 @@ def local_sessions(db: Database) -> int:
     return 0 if service is None or service.local is None else len(service.local)
 
 
+def find_connection(db: Database, session: int) -> ClientState | None:
+    """Return the connection of a session at a serving peer, if it has one."""
+    _, service = _role_and_service(db)
+    return None if service is None else service.clients.get(session)
+
+
 def _role_and_service(db: Database) -> tuple[Any, Any]:
     """Find the peer's role and service through the log's flush callback, which belongs to one of them."""
     role = getattr(db.log.on_flushed, "__self__", None)
@@ -124,6 +131,7 @@ def _service_counts(service: Any) -> Iterator[tuple[str, object]]:
     held = service.held
     yield "clients", len(service.clients) + len(service.connecting)
     yield "requests", (service.in_flight.requests or 0) + service.in_flight.queued
+    yield "reconnects", len(service.barriers._waiting) + len(service.overtaken)
     yield "request_bytes", service.in_flight.size_bytes
     yield "clients_held_back", len(held._held) + len(held._idle) + sum(it.slicing for it in held._unread)
     yield "local_sessions", 0 if service.local is None else len(service.local)

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from trioquorum.simulator.faults import disks, lists, network, processes
+from trioquorum.simulator.faults import connections, disks, lists, network, processes
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
 
@@ -47,6 +47,8 @@ INJECTORS: Final[Mapping[str, Callable[[Nemesis, Fault], Awaitable[None]]]] = Ma
         "new_list": lists.new_list,
         "empty_disk": lists.empty_disk,
         "at_moment": processes.at_moment,
+        "abandon": connections.abandon,
+        "interrupt": connections.interrupt,
     }
 )
 """Maps each fault kind to the function that injects it."""
