@@ -60,7 +60,11 @@ CLOSING_PLANS = {
     Reason.MOVED: plan(abandon(Move.REPORTED)),
     Reason.OTHER_TIMEOUT: plan(interrupt(Progress.FORWARDED, Activity.CHANGING_TIMEOUT)),
     Reason.LOGIN: plan(interrupt(Progress.FORWARDED, Activity.LOGGING_IN)),
-    Reason.UNFINISHED_REPLY: plan(interrupt(Progress.COMMITTED), limits=LIMITS | {"slice_read_nodes": 1}),
+    Reason.UNFINISHED_REPLY: plan(  # The throttle refuses the third request while the second one is in flight.
+        interrupt(Progress.FORWARDED, Activity.PIPELINING),
+        flush_s=0.05,
+        throttles={"request_max": 2, "throttled_op_wait_time_ms": 10},
+    ),
     Reason.OTHER_TRANSACTION: plan(interrupt(Progress.COMMITTED, Activity.CLOSING_SESSION)),
     Reason.DISCONNECTED: plan(interrupt(Progress.FORWARDED, Activity.DISCONNECTING), sockets=True),
 }

@@ -7,12 +7,15 @@ import pytest
 
 from tests.kit.patches import check_patch, interpreted_only
 from tests.kit.samples import sample
-from tests.simulator.mutants import MUTANTS, Mutant
+from tests.simulator.mutants import MUTANTS, Mutant, parking
 from trioquorum.simulator.simulation import Report, simulate
 
 pytestmark = pytest.mark.timeout(300)  # hunts of several whole simulations
 
 NAMES = [mutant.name for mutant in MUTANTS]
+DIRECTED = [mutant.name for mutant in MUTANTS if mutant.plant.__module__ == parking.__name__]
+"""Bugs that one short run finds, so CI plants them all."""
+SEARCHED = [name for name in NAMES if name not in DIRECTED]
 MANY_SEEDS = frozenset(
     (
         "current_epoch_before_the_history",
@@ -38,7 +41,7 @@ def hunt(mutant: Mutant, seeds: int) -> Report | None:
 
 @pytest.mark.slow
 @interpreted_only
-@pytest.mark.parametrize("name", sample(NAMES, quick=set(NAMES[::24]) - MANY_SEEDS, long=0))
+@pytest.mark.parametrize("name", sample(NAMES, quick=set(SEARCHED[::24]) - MANY_SEEDS, long=DIRECTED))
 def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant = MUTANTS[NAMES.index(name)]
     mutant.plant(monkeypatch)

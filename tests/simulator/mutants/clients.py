@@ -250,8 +250,9 @@ def reply_overtakes_what_waits_in_the_socket(patch: pytest.MonkeyPatch) -> None:
 
 @mutant("client-protocol §3", "a reply matches its request", workloads=("resuming",), seeds=2, flush_s=0.02)
 def write_of_an_earlier_connection_answers_the_next_one(patch: pytest.MonkeyPatch) -> None:
+    """Both the fence and the barrier are dropped, because either one prevents this."""
     real = Service.answer_connect
-    patch.setattr(Service, "answer_connect", lambda self, client, *, valid, fence=-1: real(self, client, valid=valid))
+    patch.setattr(Service, "answer_connect", lambda self, client, *, valid, **_: real(self, client, valid=valid))
 
 
 # Of recipes whose holders use something outside

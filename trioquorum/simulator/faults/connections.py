@@ -55,6 +55,7 @@ class Activity(Enum):
     """The action of a client during which the leader crashes."""
 
     WRITING = auto()
+    PIPELINING = auto()  # An earlier write has reached the leader, and may still be answered.
     LOGGING_IN = auto()
     CLOSING_SESSION = auto()
     DISCONNECTING = auto()
@@ -103,6 +104,9 @@ async def _interrupt(scenario: "_Scenario", client: Client, *, activity: Activit
         client.shared_session.core._requested_timeout_ms += 1000  # as if another process resumed the session
         await scenario.reconnect(client, server)
     await client.exists(scenario.path, watch=lambda _: None)
+    if activity is Activity.PIPELINING:
+        scenario.start_call(partial(client.create, f"{scenario.path}-earlier", ephemeral=True))
+        await trio.sleep(2 * nemesis.plan.delay_s)
     if progress is Progress.FORWARDED:
         scenario.cut(server, leader)
     elif progress is Progress.LOGGED:
