@@ -2,8 +2,6 @@
 
 import math
 
-import trio
-
 from tests.simulator.leader_changes import LIMITS, SETTINGS, abandon, fault, interrupt
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.errors import Code
@@ -20,7 +18,6 @@ from trioquorum.zab.parking import Barrier, Reason
 
 LATE_WRITE = "a read shows its session's earlier writes"
 DEADLINE = "a parked connection is closed by its deadline"
-LOST_QUORUM = fault("partition", lasts_s=9.0, size=1.0)
 
 
 def directed(rule, found, *faults, workloads=(), safety_s=4.0, **settings):
@@ -115,7 +112,8 @@ def connections_stay_parked_during_a_snap(patch):
     close = ParkedClients.close
 
     async def close_unless_replaced(self, reason):
-        await (trio.lowlevel.checkpoint() if reason is Reason.TREE_REPLACED else close(self, reason))
+        if reason is not Reason.TREE_REPLACED:
+            await close(self, reason)
 
     patch.setattr(ParkedClients, "close", close_unless_replaced)
 
@@ -125,7 +123,7 @@ def connections_are_parked_without_a_deadline(patch):
     patch.setattr(parked_clients, "parking_deadline", lambda *_: math.inf)
 
 
-@directed("the deadline", DEADLINE, LOST_QUORUM, workloads=("register",), safety_s=8.0, sync_limit_ticks=2)
+@directed("the deadline", DEADLINE, fault("stand_still"), workloads=("register",), tick_time_ms=500, sync_limit_ticks=2)
 def deadline_ignores_when_the_leader_last_heard(patch):
     patch.setattr(parked_clients, "parking_deadline", lambda ended_at, heard_at, tick_s, *_: ended_at + tick_s)
 

@@ -72,6 +72,7 @@ def new_leader_knows_no_sessions(patch: pytest.MonkeyPatch) -> None:
 )
 def session_that_ended_is_welcome(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaderService, "revalidate", lambda *_: True)
+    patch.setattr(SessionTracker, "last_write", lambda self, session: 0)  # It expects a live session.
 
 
 @mutant("quorum-protocol §26, ours (f)", "ephemerals", "the tree has the nodes", DIGESTS, workloads=EPHEMERALS, seeds=6)

@@ -270,8 +270,9 @@ class _AbandonableStream(LinkStream):
 
     async def deliver_held_output(self) -> bool:
         """Send the delayed bytes, and return whether there were any. The server may have closed the connection."""
-        with suppress(LinkClosed):
-            await (self._link.send(self._held) if self._held else trio.lowlevel.checkpoint())
+        if self._held:
+            with suppress(LinkClosed):
+                await self._link.send(self._held)
         return bool(self._held)
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
