@@ -41,6 +41,7 @@ from trioquorum.tools.monitor.status import (
     query_four_letter_word,
 )
 from trioquorum.transport import Address
+from trioquorum.zab.second_leader import TWO_LEADERS
 
 pytestmark = pytest.mark.realtime
 
@@ -581,3 +582,36 @@ async def test_strict_status_shows_refused_clients_but_does_not_fail(actions, ex
         command = ["status", "--strict", "--json", "-E", f"{address.host}:{address.port}"]
         result = await trio.to_thread.run_sync(CliRunner().invoke, cli.app, command)
     assert (result.exit_code, json.loads(result.stdout)["peers"][0]["refusals"]) == (exit_code, refusals)
+
+
+def member_of(voters, sid, answers):
+    return {
+        **answers,
+        **conf(sid, "\n".join(f"server.{it}=127.0.0.1:{it}1:{it}2;127.0.0.1:1" for it in range(1, voters + 1))),
+    }
+
+
+async def run_status(*answers, hosts=("127.0.0.1",)):
+    async with peers(*answers) as addresses:
+        given = ",".join(f"{host}:{address.port}" for host in hosts for address in addresses)
+        return await trio.to_thread.run_sync(CliRunner().invoke, cli.app, ["status", "--ensemble", given])
+
+
+@pytest.mark.parametrize("hosts", [("localhost",), ("localhost", "127.0.0.1"), ("localhost", "localhost")])
+async def test_server_is_counted_once_however_its_address_is_spelled(hosts):
+    live = member_of(3, 1, leading(NEWER, 1)), member_of(3, 2, serving("follower", NEWER))
+    result = await run_status(*live, None, hosts=hosts)
+    assert result.output.splitlines()[-2:] == ["degraded: 1 of 3 servers with a problem", "quorum: yes"]
+    assert result.output.count("unidentified address localhost:") == 1
+
+
+@pytest.mark.parametrize(("voters", "followers", "exit_code"), [(3, 1, 1), (3, 0, 0), (5, 2, 0)])
+async def test_second_leader_fails_if_it_has_a_quorum_of_another_list(voters, followers, exit_code):
+    result = await run_status(member_of(5, 5, leading(NEWER, 2)), member_of(voters, 2, leading(OLDER, followers)))
+    assert (result.exit_code, "two leaders accept writes" in result.output) == (exit_code, bool(exit_code))
+
+
+async def test_second_leader_that_only_a_server_has_seen_fails():
+    answers = member_of(3, 1, leading(NEWER, 1))
+    result = await run_status({**answers, "conf": f"problem={TWO_LEADERS}: server 3 has leader 5\n{answers['conf']}"})
+    assert (result.exit_code, result.output.splitlines()[-1]) == (1, "quorum: yes")

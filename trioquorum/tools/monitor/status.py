@@ -20,6 +20,7 @@ from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.membership import reconfiguration_version
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import parse_config
+from trioquorum.zab.second_leader import TWO_LEADERS
 
 QUERY_TIMEOUT_S = 2.0
 RESPONSE_BYTES_MAX = 1 << 20
@@ -160,7 +161,7 @@ async def ensemble_status(
     the quorum if all of them were queried; otherwise the leader's count of followers, or a majority of the queried
     voters, does.
     """
-    responses = await _query_all(targets, tls, use_sessions=use_sessions)
+    responses = _drop_aliases(await _query_all(targets, tls, use_sessions=use_sessions))
     live = _newest_config(responses)
     if live is not None:
         _identify([each.status for each in responses], live, prefer_tls=tls is not None)
@@ -169,6 +170,7 @@ async def ensemble_status(
     ids = {peer.id for peer in peers}
     complete = next((each for each in (live, ensemble) if each is not None and each.members.keys() <= ids), None)
     _compare_peers(peers)
+    _compare_leaders(responses)
     _add_link_problems(peers, {each.status.id: each.links for each in responses if each.status.id is not None})
     members = live or ensemble
     quorum = _leader_counts_quorum(peers, members)
@@ -188,6 +190,41 @@ async def ensemble_status(
     return EnsembleStatus(
         quorum=bool(quorum), peers=peers, problem=None if known else _MEMBERS_UNKNOWN, quorum_unknown=quorum is None
     )
+
+
+def has_two_leaders(peers: Iterable[PeerStatus]) -> bool:
+    """Return whether a peer's problem is that two leaders are established under different server lists."""
+    return any(TWO_LEADERS in (peer.problem or "") for peer in peers)
+
+
+def unidentified_addresses(peers: Sequence[PeerStatus]) -> list[PeerStatus]:
+    """Return the silent addresses that match no member. They are not counted, since every member has a row."""
+    are_members_known = any(peer.member for peer in peers)
+    return [peer for peer in peers if are_members_known and peer.id is None and peer.role == "unreachable"]
+
+
+def _drop_aliases(responses: Sequence[_Responses]) -> list[_Responses]:
+    """Keep the first response of each server that has answered at several addresses."""
+    found: dict[object, _Responses] = {}
+    for each in responses:
+        peer = each.status
+        found.setdefault((peer.id, peer.role, peer.epoch, each.config.text() if each.config else peer.address), each)
+    return list(found.values())
+
+
+def _compare_leaders(responses: Sequence[_Responses]) -> None:
+    """Add a problem to leaders whose server lists differ, unless one has lost its quorum and is about to step down."""
+    leaders = [
+        (each.status, each.config)
+        for each in responses
+        if each.status.role == "leader"
+        and each.config
+        and _leader_counts_quorum([each.status], each.config) is not False
+    ]
+    for peer, config in leaders:
+        if not (has_two_leaders([peer]) or all(config.has_same_quorums(other) for _, other in leaders)):
+            problem = f"{TWO_LEADERS}: this one has the voters {sorted(config.voters)}"
+            peer.problem = "; ".join(filter(None, (peer.problem, problem)))
 
 
 async def fetch_membership(targets: Sequence[Target], tls: ssl.SSLContext | None = None) -> QuorumConfig | None:
