@@ -205,3 +205,21 @@ def test_a_lower_timeout_never_moves_a_deadline_backward() -> None:
     assert tracker.next_deadline() == 31_000
     tracker.touch(1, 30_000)
     assert tracker.next_deadline() == 35_000
+
+
+def test_last_write_is_kept_for_each_session_across_a_reconnect() -> None:
+    tracker = SessionTracker(2000)
+    tracker.add(1, 4000, 0)
+    tracker.add(2, 4000, 0)
+    tracker.record_write(1, 7)
+    tracker.record_write(1, 9)
+    tracker.touch(1, 3000, 6000)
+    tracker.set_owner(1, "another server")
+    assert (tracker.last_write(1), tracker.last_write(2)) == (9, 0)
+
+
+def test_write_of_an_untracked_session_is_not_recorded() -> None:
+    tracker = SessionTracker(2000)
+    tracker.record_write(1, 7)
+    tracker.add(1, 4000, 0)
+    assert tracker.last_write(1) == 0
