@@ -24,6 +24,7 @@ from trioquorum.polling.poller import use_private_poller
 from trioquorum.process.memory import MemoryUsage
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.network import dial_over
+from trioquorum.testing.seeded import NODE
 from trioquorum.transport import Address, Transports
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -118,6 +119,7 @@ class Process:
         return [each.reason for each in self.events if isinstance(each, ClusterWaiting)]
 
     async def run(self, task_status):
+        NODE.set(self.host)  # Lets the seeded scheduler freeze this process.
         use_private_poller()
         try:
             with self.server_scope:
