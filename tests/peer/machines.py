@@ -75,8 +75,8 @@ class Machines:
 
 
 @asynccontextmanager
-async def open_machines(voters=3, *, observers=0, java=(), **settings):
-    """Yield ``Machines`` just after a heartbeat."""
+async def open_machines(voters=3, *, observers=0, observer_masters=(), oracle=None, java=(), **settings):
+    """Yield ``Machines`` just after a heartbeat. The async function ``oracle`` says whether a peer may lead alone."""
     network, disks = MemoryNetwork(), {peer: DiskFaults() for peer in range(1, voters + observers + 1)}
     for peer in disks:
         for other in (CLIENT_NODE, *map(node_name, range(1, peer))):
@@ -85,12 +85,16 @@ async def open_machines(voters=3, *, observers=0, java=(), **settings):
         network,
         peers=voters,
         observers=observers,
+        observer_masters=observer_masters,
         settings=Settings(**settings),
         disk=lambda peer: SimDisk(random.Random(peer), disks[peer], Counter()),
         start=False,
     ) as ensemble:
         if java:
             emulate_java(ensemble, java, 0)
+        if oracle:
+            for peer in ensemble.peers.values():
+                peer.oracle = partial(oracle, peer.id)
         await ensemble.start()
         await ensemble.wait_serving()
         began = next(it.time_s for it in ensemble.trace if isinstance(it.event, Established))
