@@ -97,7 +97,8 @@ async def keep_resolved(list_dials: Callable[[], Iterable[object]]) -> None:
 
 def find_fallback_guard(stream: ByteStream) -> FallbackGuard | None:
     """Return the guard for the handshake on ``stream``, if a ``Server`` has opened it without an answer from DNS."""
-    return _FALLBACK_GUARDS.get(stream) if isinstance(stream, Hashable) and stream in _FALLBACK_GUARDS else None
+    is_hashable: bool = isinstance(stream, Hashable)  # A program's own stream need not be.
+    return _FALLBACK_GUARDS.get(stream) if is_hashable and stream in _FALLBACK_GUARDS else None
 
 
 async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream]) -> None:

@@ -81,7 +81,8 @@ class ParkedClients:
                     await trio.sleep_forever()
         finally:
             self._stopped = True
-            await self.close(Reason.LEAVING)
+            with trio.CancelScope(shield=True):
+                await self.close(Reason.LEAVING)
 
     def park(self, ended: Service, heard_at: float | Reason) -> None:
         """Take over the connections of a role that has ended, and dismiss those that cannot be resumed.
