@@ -87,7 +87,7 @@ def sync_at_the_leader_ignores_outstanding_proposals(patch: pytest.MonkeyPatch) 
 @mutant(
     "quorum-protocol §16.4",
     "a follower acknowledges all that it logs",
-    seeds=6,
+    seeds=13,
     kinds=("crash", "stop", "break_links"),
     delay_s=0.03,
     flush_s=0.02,
