@@ -13,6 +13,7 @@ from trioquorum.simulator.workloads.register import LargeMulti
 from trioquorum.testing import seeded
 from trioquorum.wire.records import Op
 from trioquorum.wire.renewal import RENEWAL
+from trioquorum.wire.zxid import zxid_epoch
 
 NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
 QUICK = [name for name in NAMES if name != LargeMulti.name]
@@ -37,4 +38,6 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
 def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)
     states = [it.state for record in history.sessions for it in record.seen if isinstance(it, StateChange)]
-    assert State.CONNECTING in states
+    epochs = [{zxid_epoch(call.zxid) for call in record.calls if call.zxid} for record in history.sessions]
+    # Only the leader's own clients must reconnect, and it may have none. The others keep their connections.
+    assert State.CONNECTING in states or any(len(seen) > 1 for seen in epochs)
