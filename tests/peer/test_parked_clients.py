@@ -17,6 +17,7 @@ from trioquorum.pipeline.service import Service
 from trioquorum.storage.database import Database
 from trioquorum.testing.network import node_name as node
 from trioquorum.wire.records import Op, Xid
+from trioquorum.wire.renewal import RENEWAL
 from trioquorum.zab.parking import Reason
 
 LOGIN = request(Xid.AUTH, Op.AUTH, bytes(4) + text("digest") + text("user:password"))
@@ -212,6 +213,16 @@ async def test_pings_of_kept_connections_are_not_a_reconnect_storm(autojump_cloc
             await call(client, PING)
             await trio.sleep(0.15)
         assert it.events[1, SessionClosed] == [SessionClosed(session=dead.session)]
+
+
+@pytest.mark.parametrize("home", [1, 3])
+@pytest.mark.parametrize(("timeout_ms", "renews", "kept"), [(7999, True, 0), (8000, True, 1), (7999, False, 1)])
+async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, timeout_ms, renews, kept):
+    async with open_stage() as it:
+        client = await it.connect(home, timeout_ms=timeout_ms)
+        await call(client, request(1, Op.SYNC, RENEWAL) if renews else sync(1, "/"))
+        await it.ensemble.peers[it.leader].leadership.hand_over()
+        assert (await it.outcome(home)).kept == kept
 
 
 async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):

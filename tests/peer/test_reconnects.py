@@ -9,6 +9,7 @@ from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code
 from trioquorum.events import LearnerLeft
 from trioquorum.peer import reconnects
+from trioquorum.zab.parking import Reason
 
 HOMES = {
     "the leader": (5, {}),
@@ -19,8 +20,10 @@ HOMES = {
 OTHER_HOMES = {
     "a follower with the setting off": (1, {"off": [1]}),
     "a follower in ZooKeeper's dialect": (1, {"java": [1]}),
-    "an observer with the setting off": (6, {"observers": 1, "observer_masters": [1], "off": [6]}),
     "an observer whose master has it off": (6, {"observers": 1, "observer_masters": [1], "off": [1]}),
+}
+BEHIND_A_FOLLOWER = {
+    "an observer with the setting off": (6, {"observers": 1, "observer_masters": [1], "off": [6]}),
 }
 
 
@@ -28,7 +31,7 @@ def at_each(homes):
     return pytest.mark.parametrize(("home", "options"), homes.values(), ids=homes)
 
 
-@at_each(HOMES | OTHER_HOMES)
+@at_each(HOMES | OTHER_HOMES | BEHIND_A_FOLLOWER)
 async def test_first_read_sees_the_write_of_the_previous_connection(autojump_clock, home, options):
     async with open_stage(5, **options) as it:
         previous = await it.connect(2)
@@ -38,7 +41,7 @@ async def test_first_read_sees_the_write_of_the_previous_connection(autojump_clo
         assert (await call(await it.connect(home, previous), exists(1, "/lock"))).err == 0
 
 
-@at_each(HOMES | OTHER_HOMES)
+@at_each(HOMES | BEHIND_A_FOLLOWER)
 async def test_first_read_waits_for_a_quorum(autojump_clock, home, options):
     async def read():
         replies.append(await call(await it.connect(home, previous), exists(1)))
@@ -52,6 +55,23 @@ async def test_first_read_waits_for_a_quorum(autojump_clock, home, options):
             assert not replies
             it.ensemble.heal()
         assert replies[0].err == 0
+
+
+@at_each(OTHER_HOMES)
+@pytest.mark.parametrize("fault", ["partition", "crash"])
+async def test_learner_that_keeps_no_connections_needs_no_quorum_and_none_are_kept(
+    autojump_clock, home, options, fault
+):
+    async with open_stage(5, **options) as it:
+        abandoned = await it.connect(2)
+        it.ensemble.partition([2, 3, 4])
+        with trio.fail_after(5 * LINK_S):
+            assert (await call(await it.connect(home, abandoned), exists(1, "/old"))).err == Code.NONODE
+        await abandoned.send(create(1, "/old"))
+        if fault == "crash":
+            await it.crash_leader()
+        assert await abandoned.receive() is None
+        assert (await it.outcome(2)).closed == {Reason.MISSED_MOVE: 1}
 
 
 @at_each(HOMES)
@@ -97,7 +117,9 @@ async def test_delayed_replies_are_bounded(autojump_clock, monkeypatch):
     monkeypatch.setattr(reconnects, "DELAYED_PACKETS_MAX", 2)
     async with open_stage(5, off=[1]) as it:
         previous = await it.connect(2)
-        it.ensemble.partition([2, 3, 4])
+        slow_disks(it.ensemble, 3)
+        await previous.send(create(1, "/a"))
+        await trio.sleep(2 * LINK_S)
         for _ in range(3):
             assert not it.events[5, LearnerLeft]
             await (await Raw.dial(it.ensemble, 1)).ask_session(previous)

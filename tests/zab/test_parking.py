@@ -16,6 +16,7 @@ from trioquorum.zab.parking import (
     MOVED_SESSIONS_MAX,
     NO_BARRIER,
     PING_REPLIES_MAX,
+    UNCOUNTED,
     Barrier,
     LeaderContact,
     MoveLog,
@@ -23,6 +24,7 @@ from trioquorum.zab.parking import (
     check_connection,
     check_resumption,
     count_required_moves,
+    has_time_to_wait,
     parking_deadline,
 )
 from trioquorum.zab.quorum import QuorumConfig
@@ -283,3 +285,15 @@ def test_revalidation_has_a_barrier_only_if_the_leader_sends_one():
 def test_missing_body_is_a_protocol_error(kind):
     with pytest.raises(PeerProtocolError):
         receive(QuorumPacket(kind, 1))
+
+
+@pytest.mark.parametrize(("count", "report"), [(0, (7, 0)), (1, (7, 1)), (UNCOUNTED, None)])
+def test_uncounted_epoch_is_reported_as_unknown(count, report):
+    moves = MoveLog(7, 0)
+    moves.record(count, ())
+    assert moves.report == report
+
+
+@pytest.mark.parametrize(("timeout_ms", "renews", "waits"), [(7999, True, False), (8000, True, True), (1, False, True)])
+def test_only_a_holder_needs_a_session_of_four_ticks(timeout_ms, renews, waits):
+    assert has_time_to_wait(timeout_ms, 2000, renews_lease=renews) is waits

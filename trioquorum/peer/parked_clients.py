@@ -65,7 +65,7 @@ class ParkedClients:
     @property
     def moves_seen(self) -> tuple[int, int] | None:
         """The latest established epoch and the number of its moves that this peer has seen, if that is known."""
-        return None if self.moves is None else (self.moves.epoch, self.moves.count)
+        return None if self.moves is None else self.moves.report
 
     @property
     def sessions(self) -> Collection[int]:
@@ -121,6 +121,8 @@ class ParkedClients:
             return Reason.ORACLE
         if self.moves is None:
             return Reason.UNSUPPORTED
+        if self.moves.report is None:
+            return Reason.MISSED_MOVE
         if self._members.pending or self._config.my_id not in self._members.committed.members:
             return Reason.MEMBERSHIP
         return None

@@ -47,6 +47,7 @@ class ClientState:
         "read_only",
         "reads",
         "received",
+        "renews_lease",
         "responded",
         "sasl",
         "sent",
@@ -89,6 +90,7 @@ class ClientState:
         self.was_local = False
         self.unsettled = False
         self.other_moves = 0
+        self.renews_lease = False  # The client has sent a lease renewal, so it may hold a lock.
         self.login_skipped = False  # An auth request was still in the throttle when the connection closed.
         self.before: Traffic | None = None
         self.begin_counting()

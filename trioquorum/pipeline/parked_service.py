@@ -13,7 +13,7 @@ from trioquorum.tree.apply import Applied
 from trioquorum.tree.prep import WriteRequest
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.txn import Txn
-from trioquorum.zab.parking import Reason, check_connection
+from trioquorum.zab.parking import Reason, check_connection, has_time_to_wait
 
 _SENT_TO_LEADER: Final = WRITES | {int(Op.SYNC)}
 
@@ -22,6 +22,8 @@ def find_obstacle(service: Service, client: ClientState) -> Reason | None:
     """Return why a connection of ``service`` cannot pass to another service, or ``None`` if it can."""
     if client.closing:
         return Reason.DISCONNECTED
+    if not has_time_to_wait(client.timeout_ms, service.options.tick_time_ms, renews_lease=client.renews_lease):
+        return Reason.DEADLINE
     is_overtaken, has_unfinished_reply = False, client.slicing
     if client.started:
         overtaken = service.overtaken.get(client)

@@ -29,6 +29,12 @@ from trioquorum.zab.quorum import QuorumConfig
 MOVED_SESSIONS_MAX: Final = 8000
 """The number of moved sessions that a ``MoveLog`` names. They fit into one packet on any link."""
 
+UNCOUNTED: Final = -1
+"""The count of an epoch whose leader has stopped counting moves. No connection is resumed after that epoch."""
+
+LEASE_TICKS_MIN: Final = 4
+"""The shortest session timeout with which a lock holder can wait for a tick, and still reach another server."""
+
 PING_REPLIES_MAX: Final = 256
 """The number of unconfirmed ping replies whose times a learner keeps."""
 
@@ -86,6 +92,11 @@ class MoveLog:
         self.required = required
         self.count = 0
         self.sessions: set[int] = set()
+
+    @property
+    def report(self) -> tuple[int, int] | None:
+        """The epoch and its count, for the next leader; ``None`` if the count is unknown."""
+        return None if self.count == UNCOUNTED else (self.epoch, self.count)
 
     def record(self, count: int, sessions: Iterable[int]) -> None:
         """Record the moves of ``sessions``, after which the epoch has had ``count`` moves."""
@@ -171,6 +182,11 @@ def parking_deadline(ended_at: float, heard_at: float, tick_s: float, sync_limit
     server. Some clients never time out while they are busy, so the server must leave them time to find another one.
     """
     return min(ended_at + tick_s, heard_at + sync_limit_s, heard_at + timeout_s / 2)
+
+
+def has_time_to_wait(timeout_ms: int, tick_ms: int, *, renews_lease: bool) -> bool:
+    """Return whether a connection may be parked at all. A disconnect costs a holder no lock, but a late one may."""
+    return not renews_lease or timeout_ms >= LEASE_TICKS_MIN * tick_ms
 
 
 class LeaderContact:
