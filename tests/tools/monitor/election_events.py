@@ -91,6 +91,13 @@ def with_reports(*reports: tuple[int, Event], second_ms: int = 11_000) -> list[P
 
 SCENARIOS = {
     "election": STORY,
+    "late observer": STORY
+    + at(
+        (1100, 4, looks()),
+        (1101, 2, hears(4, -(1 << 63), outcome="ignored: not a voter")),
+        (1102, 4, hears(1, 2, epoch=2)),
+        (1110, 4, serves("observer")),
+    ),
     "later epoch": compared_with(1, 3, 2),
     "later zxid": compared_with(1, 8, 1),
     "higher id": compared_with(6, 7, 1),

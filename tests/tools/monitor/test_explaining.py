@@ -37,6 +37,12 @@ def test_vote_comparison_is_explained(scenario, verdict):
     assert list(explain(election))[-1].partition("counted, ")[2] == verdict
 
 
+def test_late_observer_has_no_vote_and_does_not_change_the_reason():
+    (election,) = elections_of("late observer")
+    assert "because the histories are equal and 2 is the higher id" in summary(election)
+    assert "is for nobody, as it has no vote" in "\n".join(explain(election))
+
+
 def test_separate_elections_are_distinguished():
     found = elections_of("two elections and an isolated peer")
     assert [(it.began_ms, it.over, it.peers) for it in found] == [

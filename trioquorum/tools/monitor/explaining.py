@@ -234,6 +234,8 @@ def _reason(election: Election, won: kinds.Elected) -> str:
     candidates: dict[int, _Vote] = {}
     for it in election.events:
         event = it.event
+        if event is won:
+            break  # Later votes carry the winner's new epoch.
         if not isinstance(event, _Vote) or event.round != won.round or event.leader < 0:
             continue
         if not isinstance(event, kinds.VoteHeard) or event.outcome == "counted":
@@ -353,15 +355,15 @@ def _count(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
-def _candidate(vote: kinds.RoundStarted | kinds.VoteChanged) -> str:
+def _candidate(vote: "_Vote") -> str:
     if vote.leader < 0:
         return "nobody, as it has no vote"
     return f"peer {vote.leader} (epoch {vote.peer_epoch}, {_zxid(vote.zxid)})"
 
 
 def _vote_received(event: kinds.VoteHeard, mine: "kinds.RoundStarted | kinds.VoteChanged | None") -> str:
-    text = f"learns that peer {event.sender}, {event.state} in round {event.round}, is for peer {event.leader}"
-    text += f" (epoch {event.peer_epoch}, {_zxid(event.zxid)}); {event.outcome}"
+    text = f"learns that peer {event.sender}, {event.state} in round {event.round}, is for {_candidate(event)}"
+    text += f"; {event.outcome}"
     if event.outcome != "counted" or mine is None:
         return text
     if mine.leader == event.leader:

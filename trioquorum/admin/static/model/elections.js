@@ -155,9 +155,11 @@ function decisionOf(elected, established) {
 }
 
 /** Explain why the winning vote beat the runner-up of its round. */
-function reasonOf(frames, { leader, round }) {
+function reasonOf(frames, won) {
+  const { leader, round } = won;
   const candidates = new Map();
   for (const { fact } of frames) {
+    if (fact === won) break; // Later votes carry the winner's new epoch.
     const counts = VOTES.has(fact.event) || (fact.event === "vote_heard" && fact.outcome === "counted");
     if (counts && fact.round === round && fact.leader >= 0) candidates.set(fact.leader, fact);
   }
