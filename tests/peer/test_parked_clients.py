@@ -225,6 +225,18 @@ async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, t
         assert (await it.outcome(home)).kept == kept
 
 
+@pytest.mark.parametrize("voters", [3, 5])
+async def test_sync_resubmitted_by_the_new_leader_does_not_wait_for_a_heartbeat(autojump_clock, voters):
+    async with open_stage(voters) as it:
+        client = await it.connect(successor := voters - 1)
+        await trio.sleep(5 * LINK_S)
+        await client.send(sync(1, "/"))
+        await it.crash_leader()
+        await it.ensemble.wait_until(lambda: it.ensemble.leader() == successor)
+        with trio.fail_after(3 * LINK_S):
+            assert (await client.reply()).err == 0
+
+
 async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):
     async with open_stage() as it:
         client = await it.connect(1)
