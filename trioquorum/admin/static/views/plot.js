@@ -37,7 +37,7 @@ export class Palette {
 export class Plot {
   #measure;
   #palette;
-  #canvas = el("canvas", { tabindex: 0, role: "img" });
+  #canvas = el("canvas", { tabindex: 0, role: "img", "aria-label": "A chart without data" });
   #readout = el("span", { class: "readout num" });
 
   /**
