@@ -44,6 +44,7 @@ RUNS: Final = {
     "one-server": f"{_STEADY} herd --peers 1",
     "three-servers": f"{_STEADY} --tls all",
     "failover": f"{_COMPARE} --rounds 3 failover",
+    "failover-clients": f"{_BENCH} failover-clients --plain CHECKOUT --rounds 3",
     "silent-failover": f"{_BENCH} silent-failover --plain CHECKOUT --rounds 3",
     "memory": f"{_BENCH} memory",
     "million": f"{_COMPARE} --rounds 3 data",

@@ -50,6 +50,7 @@ _LOADS: Final = {
 }
 _STEADY: Final = ("get", "set", "insert", "multi-20", "multi-read-50", "locks")
 _COMPILE_TIME: Final = ("compile", "compile", "s")
+_CLIENTS: Final = ("failover-clients", "failover-clients")
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 
 TABLES: Final = {
@@ -84,9 +85,22 @@ TABLES: Final = {
     ),
     "failover": Table(
         "seconds",
-        {"from `kill -9` of the leader to the next write": ("failover", "failover", "failover_s")},
+        {
+            "from `kill -9` of the leader to the next write": ("failover", "failover", "failover_s"),
+            "until 10,000 sessions with ten watches each are served again": (*_CLIENTS, "all_served_s"),
+        },
         SERVERS,
         -1,
+    ),
+    "failover-clients": Table(
+        "12 writers, of which 4 use the leader",
+        {
+            "the leader is stopped: disconnects": (*_CLIENTS, "stop_disconnects"),
+            "the leader is stopped: failed calls": (*_CLIENTS, "stop_failed_calls"),
+            "the leader is killed: disconnects": (*_CLIENTS, "kill_disconnects"),
+            "the leader is killed: failed calls": (*_CLIENTS, "kill_failed_calls"),
+        },
+        (*SERVERS, "etcd"),
     ),
     "silent-failover": Table(
         "after the leader freezes",
