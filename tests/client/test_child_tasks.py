@@ -14,7 +14,7 @@ import pytest
 
 from tests.client.idioms import GROUPINGS, run_in_anyio_group, run_in_asyncio_group, run_in_gather
 from tests.client.kit import run
-from tests.project.docs.pages import read
+from tests.project.docs.pages import read_asyncio_table
 from trioquorum.client import SessionExpiredError
 from trioquorum.client.lease import Lease
 from trioquorum.client.loss import Hold
@@ -184,20 +184,15 @@ IDIOMS = {
 DELAYS_S = {"stopped at once": 0, "stopped within a session timeout": TIMEOUT_S, "yours to stop": math.inf}
 
 
-def read_table():
-    rows = [line[2:].split(" | ") for line in read("ops/docs/async.md").splitlines() if line.startswith("| ")]
-    return {idiom: result for idiom, result, _ in rows[1:]}
-
-
 @pytest.mark.completeness
 def test_every_idiom_of_the_manual_has_a_program():
-    assert list(read_table()) == list(IDIOMS)
+    assert list(read_asyncio_table()) == list(IDIOMS)
 
 
 @pytest.mark.parametrize(("idiom", "body"), [(idiom, body) for idiom, bodies in IDIOMS.items() for body in bodies])
 def test_idiom_stops_as_the_manual_says(idiom, body):
     delays_s = [play(body, timer_delay_s)[0] for timer_delay_s in (-0.001, 0.001)]
-    assert max(delays_s) == DELAYS_S[read_table()[idiom]]
+    assert max(delays_s) == DELAYS_S[read_asyncio_table()[idiom]]
 
 
 async def finally_after(body, p):

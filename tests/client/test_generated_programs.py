@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from tests.client.programs import STEP_S, TIMEOUT_S, Program, execute, generate
-from tests.client.test_child_tasks import read_table
 from tests.kit.samples import sample
+from tests.project.docs.pages import read_asyncio_table
 from trioquorum.client import SessionExpiredError
 
 BATCH_SIZE = 100
@@ -23,7 +23,7 @@ def check(program):
     execution = execute(program)
     assert execution.loop_errors == [], program
     if execution.survivors and is_hidden_by_wait_for(program, min(execution.survivors)):
-        assert read_table()[WAIT_FOR_ROW] == "yours to stop"
+        assert read_asyncio_table()[WAIT_FOR_ROW] == "yours to stop"
     else:
         assert execution.overrun_s <= BOUND_S, program
         assert execution.has_exited, program

@@ -58,3 +58,9 @@ def normalize(output):
     for pattern, name in VARYING:
         output = re.sub(pattern, name, output)
     return output.strip()
+
+
+def read_asyncio_table():
+    """Return what the manual promises for each asyncio idiom after a lost lock."""
+    rows = [line[2:].split(" | ") for line in read("ops/docs/async.md").splitlines() if line.startswith("| ")]
+    return {idiom: result for idiom, result, _ in rows[1:]}

@@ -103,7 +103,7 @@ def test_programs_print_what_is_shown(reader, page, programs):
 def test_exception_table_names_real_classes():
     cells = re.findall(r"^\| (`.*?) \|", read("ops/docs/errors.md"), re.MULTILINE)
     names = re.findall(r"`(\w+)`", " ".join(cells))
-    assert [name for name in names if not issubclass(getattr(trioquorum.client, name), RequestFailed)] == names[:2]
+    assert [name for name in names if not issubclass(getattr(trioquorum.client, name), RequestFailed)] == names[:3]
 
 
 def test_lock(reader, zookeeper, client):
