@@ -16,7 +16,7 @@ FORBIDDEN = re.compile(
     r"""
     (fcntl|resource|pwd|grp|termios|tty|pty|syslog|msvcrt|winreg|_winapi)(\..*)?
     | sys\.platform | os\.name | platform\.system | trioquorum\.portable\.(LINUX|WINDOWS)
-    | os\.(fork|register_at_fork|nice|sysconf|uname|major|minor|mkfifo|pipe2|killpg|setsid|getloadavg|wait\w*
+    | os\.(fork|register_at_fork|nice|sysconf|uname|major|minor|mkfifo|pipe2|killpg|[gs]etsid|getloadavg|wait\w*
         |[gs]ete?[ug]id|f?chown|fchmod|f?statvfs|p(read|write)v?|readv|writev|lockf|sync|memfd_create
         |eventfd\w*|posix_\w+|sched_\w+|POSIX_\w+|RWF_\w+|O_(CLOEXEC|DIRECTORY|NOFOLLOW|NONBLOCK|NOCTTY|D?SYNC|DIRECT))
     | os\.(open|fsync|fdatasync)  # They exist, but need O_BINARY on Windows and F_FULLFSYNC on macOS.
@@ -39,7 +39,7 @@ LINUX_ONLY = {
     "server/io_workers/processes.py": r"socket\.AF_UNIX|pass_fds=",
     "server/io_workers/sockets.py": r"socket\.send_fds",
     # `trioquorum lock` refuses to run on Windows.
-    "tools/lock/command.py": r"os\.(waitpid|WNOHANG|getpgrp)|signal\.SIG\w+",
+    "tools/lock/command.py": r"os\.(waitpid|WNOHANG|getpgrp|getsid)|signal\.SIG\w+",
     "tools/lock/group_probe.py": r"signal\.(SIG\w+|pthread_sigmask)",
     "tools/lock/terminal.py": r".*",
     "tools/lock/watchdog.py": r".*",
