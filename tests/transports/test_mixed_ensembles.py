@@ -3,10 +3,12 @@
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trustme
+from kazoo.exceptions import ConnectionLoss
 
 from tests.kit.certificates import peer_transports
 from tests.kit.launcher import four_letter, wait_until
@@ -37,6 +39,9 @@ def works(ensemble: Ensemble, options: Sequence[str] = ()) -> None:
         ensemble.kill(first)
         second = ensemble.leader()
         assert second != first
+        # This read waits while the connection is parked, and fails if that takes longer than one short tick.
+        with suppress(ConnectionLoss):
+            client.exists("/a")
         client.set("/a", b"2")
         ensemble.start(first, options=options)
         ensemble.wait_serving()
@@ -61,6 +66,24 @@ def test_ensemble_with_tcp_and_websocket_peers(tmp_path: Path, by_websocket: tup
         reached_by(ensemble, **{f"peer{peer}": "ws" for peer in by_websocket})
         ensemble.start()
         works(ensemble)
+
+
+@pytest.mark.long
+def test_connection_is_kept_if_votes_use_websocket_and_the_new_leader_uses_tcp(tmp_path):
+    with Ensemble(tmp_path, tick_time_ms=10_000) as ensemble:  # A connection waits one tick for the new leader.
+        reached_by(ensemble, peer1="ws", peer3="ws")
+        ensemble.start(1, 3).wait_serving()
+        ensemble.start(2).wait_serving()
+        client = ensemble.client(1, timeout_s=60)
+        try:
+            ensemble.wait_equal()
+            ensemble.kill(3)
+            (report,) = wait_until("peer 1 reports its connections", lambda: ensemble.events(1, "connections_kept"))
+            assert (ensemble.leader(), report["kept"], report["closed"]) == (2, 1, {})
+            client.create("/a")
+        finally:
+            client.stop()
+            client.close()
 
 
 @pytest.mark.long

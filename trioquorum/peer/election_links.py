@@ -439,6 +439,7 @@ class ElectionMesh:
             except PeerProtocolError as error:
                 self._events.emit(FrameDropped(kind=KIND, peer=peer.sid, reason=str(error)))
                 continue
+            self.dialects.record_transport(peer.sid, link)
             self._inbox.append((peer.sid, note))
             self._inbox_waiters.unpark_all()
 

@@ -75,6 +75,11 @@ class PeerDialects:
         _add_bounded(known, sid)
         other.discard(sid)
 
+    def record_transport(self, sid: int, link: Link) -> None:
+        """Record ``sid`` as native if its vote arrived on a transport that ZooKeeper lacks, such as WebSocket."""
+        if not isinstance(link, _ElectionLink):
+            self.record(sid, java=False)
+
     def is_java(self, sid: int) -> bool:
         """Return whether to use the Java dialect with ``sid``; true for unknown peers, as both kinds know it."""
         return sid not in self._native
