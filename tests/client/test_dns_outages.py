@@ -126,6 +126,17 @@ async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
         await trioquorum.client.connect(dial, connect_timeout_ms=400).start()
 
 
+async def test_next_attempt_uses_a_background_lookup_that_the_last_attempt_waited_for(dns):
+    host, dns.fault, earlier = host_addresses.HostAddresses("a.test"), "hangs", set(threading.enumerate())
+    host.refresh()
+    with anyio.move_on_after(0):
+        await host.resolve()
+    dns.released.set()
+    await wait_until(lambda: all(each in earlier or each.name != "trioquorum DNS" for each in threading.enumerate()))
+    host.require_lookup()
+    assert (await host.resolve(), dns.answered["a.test"]) == (([HERE], None), 1)
+
+
 async def test_addresses_are_refreshed_while_the_client_is_connected(server, dns, monkeypatch):
     monkeypatch.setattr(host_addresses, "REFRESH_AGE_S", 0)
     async with connect_tcp(f"a.test:{server.port}"):

@@ -62,7 +62,9 @@ class Lookup(Generic[T]):
 
     async def result(self) -> T:
         """Wait for the query, starting it if needed; return its result or raise its exception."""
-        await wait_done(run := self.start())
+        run = self.start()
+        self.keep_result()  # The run may have started in the background, and this caller may time out.
+        await wait_done(run)
         self._run = None
         return run.result()
 
