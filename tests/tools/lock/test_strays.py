@@ -8,7 +8,7 @@ import pytest
 
 from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
-from tests.tools.lock.kit import LEFTOVERS, PATH, finish, is_running, needs_root, pause, signal_watchdog
+from tests.tools.lock.kit import LEFTOVERS, PATH, finish, is_running, needs_root, pause, read_state, signal_watchdog
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -78,7 +78,8 @@ def test_daemon_stays_if_the_command_finishes_after_a_reload(wrappers):
 def test_daemon_stays_if_the_wait_for_other_children_is_interrupted(wrappers, event):
     holder = wrappers.start("--", "sh", "-c", f"sleep 100 & echo $!; echo $$; setsid {STUBBORN} &")
     child, command, daemon = (read_pid(wrappers, holder) for _ in range(3))
-    wait_until("the command exits", lambda: not is_running(command))
+    # A signal that arrives while the command is still a zombie counts as stopping it, which ends its daemons.
+    wait_until("the watchdog reaps the command", lambda: read_state(command) == "X")
     EVENTS[event](wrappers, holder)
     finish(holder)
     assert (is_running(child), is_running(daemon)) == (False, True)
