@@ -225,6 +225,16 @@ async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, t
         assert (await it.outcome(home)).kept == kept
 
 
+@pytest.mark.parametrize(("timeout_ms", "kept"), [(7999, 0), (8000, 1)])
+async def test_holder_is_recognized_before_its_first_renewal(autojump_clock, timeout_ms, kept):
+    async with open_stage() as it:
+        client = await it.connect(1, timeout_ms=timeout_ms)
+        ephemeral = (1).to_bytes(4, "big")
+        await call(client, request(1, Op.CREATE, text("/lock") + buffer(b"") + OPEN_ACL + ephemeral))
+        await it.crash_leader()
+        assert (await it.outcome(1)).kept == kept
+
+
 @pytest.mark.parametrize("voters", [3, 5])
 async def test_sync_resubmitted_by_the_new_leader_does_not_wait_for_a_heartbeat(autojump_clock, voters):
     async with open_stage(voters) as it:

@@ -296,4 +296,4 @@ def test_uncounted_epoch_is_reported_as_unknown(count, report):
 
 @pytest.mark.parametrize(("timeout_ms", "renews", "waits"), [(7999, True, False), (8000, True, True), (1, False, True)])
 def test_only_a_holder_needs_a_session_of_four_ticks(timeout_ms, renews, waits):
-    assert has_time_to_wait(timeout_ms, 2000, renews_lease=renews) is waits
+    assert has_time_to_wait(timeout_ms, 2000, may_hold_lock=renews) is waits

@@ -22,7 +22,9 @@ def find_obstacle(service: Service, client: ClientState) -> Reason | None:
     """Return why a connection of ``service`` cannot pass to another service, or ``None`` if it can."""
     if client.closing:
         return Reason.DISCONNECTED
-    if not has_time_to_wait(client.timeout_ms, service.options.tick_time_ms, renews_lease=client.renews_lease):
+    # A lock holder has sent no renewal if it has just acquired its lock, or if its own writes keep extending its lease.
+    may_hold_lock = client.renews_lease or client.session in service.tree.ephemerals
+    if not has_time_to_wait(client.timeout_ms, service.options.tick_time_ms, may_hold_lock=may_hold_lock):
         return Reason.DEADLINE
     is_overtaken, has_unfinished_reply = False, client.slicing
     if client.started:

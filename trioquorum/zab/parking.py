@@ -184,9 +184,9 @@ def parking_deadline(ended_at: float, heard_at: float, tick_s: float, sync_limit
     return min(ended_at + tick_s, heard_at + sync_limit_s, heard_at + timeout_s / 2)
 
 
-def has_time_to_wait(timeout_ms: int, tick_ms: int, *, renews_lease: bool) -> bool:
+def has_time_to_wait(timeout_ms: int, tick_ms: int, *, may_hold_lock: bool) -> bool:
     """Return whether a connection may be parked at all. A disconnect costs a holder no lock, but a late one may."""
-    return not renews_lease or timeout_ms >= LEASE_TICKS_MIN * tick_ms
+    return not may_hold_lock or timeout_ms >= LEASE_TICKS_MIN * tick_ms
 
 
 class LeaderContact:
