@@ -195,3 +195,23 @@ async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state
             confirmed = await is_confirmed(raw)
             assert confirmed == (leader.tracker.next_deadline() >= promised_ms)
             assert confirmed or stale == "timeout"
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize("session_age_s", [1, 3, 5, 5.7, 9])
+async def test_a_new_holder_has_time_to_be_parked_and_try_an_isolated_server(autojump_clock, session_age_s, writes):
+    """The write that acquires a lock confirms only an earlier time, so it must not postpone the first renewal."""
+    settings = Settings(keep_connections=True)
+    async with open_ensemble(MemoryNetwork(), peers=5, settings=settings) as ensemble:
+        leader = await ensemble.wait_serving()
+        async with ensemble.client(*ensemble.peers) as client:
+            await trio.sleep(session_age_s)
+            async with recipes.Lock(client, "/lock") as handle:
+                await trio.sleep(1)
+                if writes:
+                    await client.set("/lock", b"")
+                ensemble.network.break_links("peer1", f"peer{leader}")
+                ensemble.partition([1])
+                ensemble.partition([2])
+                await trio.sleep(10)
+                assert not handle.lost

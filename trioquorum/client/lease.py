@@ -87,7 +87,10 @@ class Lease:
         """The time of the next heartbeat. Writes do not postpone a renewal, because they confirm an earlier time."""
         if self._renewed_at is not None:
             return self._renewed_at + RENEWAL_FRACTION * self.timeout_s
-        return self.written_at + WRITE_FRACTION * self.timeout_s
+        due_at = self.written_at + WRITE_FRACTION * self.timeout_s
+        if self.fallback_until == -math.inf:  # The first renewal is due when the lease is as short as at any later one.
+            return min(due_at, self.expires_at - (LEASE_SHARE - RENEWAL_FRACTION) * self.timeout_s)
+        return due_at
 
     def on_connected(self, session: int, timeout_s: float, sent_at: float, *, writable: bool) -> None:
         """Record a handshake that was sent at ``sent_at``. Creating a session is itself a committed write."""
