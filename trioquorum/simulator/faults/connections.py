@@ -21,7 +21,8 @@ from trioquorum.simulator.plan import Fault
 from trioquorum.testing.network import LINK_FRAME_BYTES_MAX, LinkStream
 from trioquorum.transport import Link
 
-SESSION_TIMEOUT_MS: Final = 4_000
+SESSION_TIMEOUT_MS: Final = 8_000
+"""Four of the longest ticks. With a shorter session, the owner of an ephemeral znode is not parked."""
 
 STEP_S: Final = 0.02
 STEP_HOPS: Final = 3
