@@ -71,6 +71,7 @@ def counted_by_a_report_of_an_earlier_epoch(patch: pytest.MonkeyPatch) -> None:
     "quorum-protocol §27",
     "a sync never truncates a commit",
     "a sync never reverts a commit",
+    "a quorum's disks first, then COMMIT",  # The truncation precedes the commit that counts the follower's ACK.
     kinds=("void_promise",),
     seeds=20,
 )
