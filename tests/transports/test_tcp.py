@@ -401,3 +401,19 @@ async def test_multi_address_connect_uses_first_reachable() -> None:
 def test_malformed_multi_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError):
         Address.parse(text)
+
+
+@pytest.mark.parametrize("sockets", [1, 2])
+@pytest.mark.parametrize("turns", range(5))
+async def test_listener_may_close_at_any_step_of_accept(sockets, turns):
+    async def accept(listener):
+        with pytest.raises(LinkClosed):
+            await listener.accept()
+
+    for _ in range(10):  # Trio runs the tasks of one turn in a random order.
+        listener = TcpListener([(await tcp.listening_sockets(LOOPBACK))[0] for _ in range(sockets)], LOOPBACK.host, 100)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(accept, listener)
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            await listener.aclose()

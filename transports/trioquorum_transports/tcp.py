@@ -68,8 +68,7 @@ class TcpListener:
                     connected, name = found
                     return TcpLink(connected, str(Address("tcp", name[0], name[1])), self._frame_bytes_max)
                 # If the listener is closed meanwhile, the next iteration raises.
-                with contextlib.suppress(trio.ClosedResourceError):
-                    await _wait_readable(self._sockets)
+                await _wait_readable(self._sockets)
                 continue
             await trio.sleep(ACCEPT_BACKOFF_S)
 
@@ -143,18 +142,19 @@ async def dial(address: Address) -> tuple[Address, socket.socket]:
 
 
 async def _wait_readable(sockets: list[socket.socket]) -> None:
-    """Wait until one of ``sockets`` is readable.
+    """Wait until one of ``sockets`` is readable or closed."""
 
-    Raises:
-        trio.ClosedResourceError: one of them was closed.
-    """
+    async def wait_for(index: int) -> None:
+        if sockets[index].fileno() < 0:  # It was closed before this task started.
+            await trio.lowlevel.checkpoint()
+            return
+        with contextlib.suppress(trio.ClosedResourceError):
+            await trio.lowlevel.wait_readable(sockets[index])
+
     if len(sockets) == 1:
-        await trio.lowlevel.wait_readable(sockets[0])
-        return
-    try:
-        await wait_any(*((trio.lowlevel.wait_readable, each.fileno()) for each in sockets))
-    except* trio.ClosedResourceError:
-        raise trio.ClosedResourceError from None
+        await wait_for(0)
+    else:
+        await wait_any(*((wait_for, index) for index in range(len(sockets))))
 
 
 async def _connect(family: socket.AddressFamily, name: tuple[Any, ...]) -> socket.socket:
