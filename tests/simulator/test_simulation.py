@@ -175,7 +175,7 @@ async def write_much(ensemble: MemoryEnsemble) -> None:
     """Write enough transactions that every peer should take a snapshot."""
     await ensemble.wait_serving()
     async with ensemble.client() as client:
-        for _ in range(IN_FLIGHT_MAX + 1):
+        for _ in range(SNAP_COUNT + IN_FLIGHT_MAX + 1):
             await client.create("/a-", sequence=True)
 
 

@@ -41,7 +41,7 @@ SNAPSHOT_LAG_FACTOR: Final = 2
 """The log after a snapshot may hold this many times ``snap_count`` transactions, since writes continue meanwhile."""
 
 IN_FLIGHT_MAX: Final = 40
-"""This many are always allowed: a peer counts from the end of its log, but a snapshot holds only commits."""
+"""The allowance beyond ``snap_count``: a peer counts from the end of its log, but a snapshot holds only commits."""
 
 SNAPSHOT_TIMEOUT_S: Final = 10.0
 """Virtual time allowed for noticing that a snapshot is due and for writing it."""
@@ -111,11 +111,12 @@ async def check_snapshots_are_taken(ensemble: MemoryEnsemble, since: Mapping[int
     Raises:
         InvariantViolation: a snapshot is overdue.
     """
+    allowed = max(SNAPSHOT_LAG_FACTOR * snap_count, snap_count + IN_FLIGHT_MAX)
 
     def late() -> dict[int, int]:
         files = {peer: ensemble.peers[peer].disk.files for peer in ensemble.running() if peer in since}
         logged = {peer: replayed(files[peer], ensemble.safety.history, since[peer]) for peer in files}
-        return {peer: log for peer, log in logged.items() if log > max(SNAPSHOT_LAG_FACTOR * snap_count, IN_FLIGHT_MAX)}
+        return {peer: log for peer, log in logged.items() if log > allowed}
 
     try:
         await ensemble.wait_until(lambda: not late(), within_s=SNAPSHOT_TIMEOUT_S)
