@@ -51,6 +51,7 @@ _LOADS: Final = {
 _STEADY: Final = ("get", "set", "insert", "multi-20", "multi-read-50", "locks")
 _COMPILE_TIME: Final = ("compile", "compile", "s")
 _CLIENTS: Final = ("failover-clients", "failover-clients")
+_DISCONNECTED: Final = (*_CLIENTS, "stop_disconnected_percent")
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 
 TABLES: Final = {
@@ -96,6 +97,7 @@ TABLES: Final = {
         "12 writers, of which 4 use the leader",
         {
             "the leader is stopped: disconnects": (*_CLIENTS, "stop_disconnects"),
+            "the leader is stopped: % disconnected": _DISCONNECTED,
             "the leader is stopped: failed calls": (*_CLIENTS, "stop_failed_calls"),
             "the leader is killed: disconnects": (*_CLIENTS, "kill_disconnects"),
             "the leader is killed: failed calls": (*_CLIENTS, "kill_failed_calls"),
@@ -192,6 +194,7 @@ HEADLINE: Final = {
     "writes per second, 16 pipelining clients": ("throughput", "set-16x64", RATE),
     "reads per second, 200 clients": ("throughput", "get-200x1", RATE),
     "seconds without writes after the leader freezes": _SILENT_PAUSE,
+    "% of all clients that the leader's restart disconnects": _DISCONNECTED,
 }
 """The rows that the README always shows."""
 

@@ -50,6 +50,7 @@ def run(
                     figures["all_served_s"] = time_sessions(servers, sessions)
                 for event, end in (("stop", servers.stop), ("kill", servers.kill)):
                     figures[f"{event}_disconnects"], figures[f"{event}_failed_calls"] = count_failures(servers, end)
+                figures["stop_disconnected_percent"] = 100 * figures["stop_disconnects"] / (PEERS * WRITERS_PER_PEER)
                 for figure, value in figures.items():
                     samples[figure][servers.name].append(value)
     return samples

@@ -17,3 +17,4 @@ def test_disconnects_include_those_of_the_leader(kind, disconnects, tmp_path):
     for event in ("stop", "kill"):
         assert samples[f"{event}_disconnects"][kind.name] == [disconnects]
         assert samples[f"{event}_failed_calls"][kind.name][0] >= disconnects
+    assert samples["stop_disconnected_percent"][kind.name] == [100 * disconnects / 12]
