@@ -32,7 +32,8 @@ async def plain(inner, _):
 
 
 async def task(inner, _):
-    await asyncio.create_task(inner())
+    child = asyncio.create_task(inner())
+    await child
 
 
 async def gather(inner, sibling):

@@ -68,7 +68,8 @@ class Scene:
         elif self.style == "gather":
             await asyncio.gather(self.with_finally())
         elif self.style == "child task":
-            await asyncio.create_task(self.with_finally())
+            child = asyncio.create_task(self.with_finally())
+            await child
         elif self.style == "failing cleanup":
             try:
                 await self.with_finally()
@@ -213,8 +214,9 @@ def test_a_deferred_cancellation_arrives_at_the_next_await(prelude, loop, server
             steps.append("continued")
 
     async def main():
+        holder = asyncio.create_task(hold(steps := []))
         with pytest.raises(SessionExpiredError):
-            await asyncio.create_task(hold(steps := []))
+            await holder
         assert steps == ["prelude"]
 
     run(loop, main)
@@ -240,8 +242,9 @@ def test_a_loss_during_to_thread_does_not_interrupt_the_cleanup(thread_checks, l
                 steps.append("cleaned up")
 
     async def main():
+        holder = asyncio.create_task(hold(steps := []))
         with pytest.raises(SessionExpiredError):
-            await asyncio.create_task(hold(steps := []))
+            await holder
         assert steps == ["cleaned up"]
 
     run(loop, main)
