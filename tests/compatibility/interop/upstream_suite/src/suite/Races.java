@@ -37,6 +37,13 @@ public final class Races {
         replaceCalls(latch.getDeclaredMethod("testCallbackNotifyLeader"), "CountDownLatch.await", "{ $proceed(); " + drain + " }");
         latch.writeFile(out);
 
+        // The listener of testNoServerAtStart wakes the test before it counts the election.
+        CtClass listener = pool.get(CURATOR + "recipes.leader.TestLeaderLatch$15");
+        CtMethod elected = listener.getDeclaredMethod("isLeader");
+        replaceCalls(elected, "CountDownLatch.countDown", "{}");
+        elected.insertAfter("val$leaderCounter.countDown();");
+        listener.writeFile(out);
+
         CtClass reader = pool.get(CURATOR + "recipes.shared.TestSharedCount$1");
         for (CtMethod method : reader.getDeclaredMethods()) {
             replaceCalls(method, "CuratorFramework.start", "suite.Races.startAndAwaitConnected($0);");
