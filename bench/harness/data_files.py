@@ -1,6 +1,7 @@
 """The data files of the published runs, and the rule for which of their figures may be published.
 
-The first line of ``bench/results/RUN.jsonl`` describes the commit and the machine. Each other line is a ``Series``.
+The first line of ``bench/results/RUN.jsonl`` describes the release, the commit and the machine. Each other line is a
+``Series``.
 """
 
 import statistics

@@ -1,4 +1,4 @@
-"""Measure the published figures, and write their tables into the results page and the README.
+"""Measure the published figures, and write their tables into the benchmarks' pages and the README.
 
     python -m bench publish all                # every run, in order
     python -m bench publish RUN [OPTION...]    # one run; the options are passed to its benchmark
@@ -26,9 +26,10 @@ from bench.harness import data_files, machine, tables
 from bench.harness.data_files import COMPILED, JAVA, PURE, ROUNDS_MIN, Series
 from bench.servers import comparators, java
 from tests.kit.launcher import OTHER_JARS
+from trioquorum import __version__
 
 RESULTS: Final = machine.REPOSITORY / "bench/results"
-PAGES: Final = (RESULTS / "README.md", machine.REPOSITORY / "README.md")
+PAGES: Final = (RESULTS / "README.md", RESULTS.parent / "README.md", machine.REPOSITORY / "README.md")
 OUTPUTS: Final = machine.REPOSITORY / "build/bench"
 """The directory for the last output of each run, which also has the rounds of a run that failed or was refused."""
 COMPILE: Final = "ops/packaging/compiled"
@@ -73,7 +74,7 @@ def measure(run: str, options: Sequence[str], folder: Path) -> None:
         RunRefused: the figures must not be published.
     """
     words = [*shlex.split(RUNS[run]), *options]
-    setup = {"commit": _describe_commit(), "command": shlex.join(words)}
+    setup = {"release": __version__, "commit": _describe_commit(), "command": shlex.join(words)}
     command = [str(machine.REPOSITORY) if word == "CHECKOUT" else word for word in words]
     if command[0] == "python":
         command[0] = sys.executable

@@ -1,5 +1,6 @@
-"""The tables of the results page and the README, generated from the data files."""
+"""The tables of the benchmarks' pages and the README, generated from the data files."""
 
+import math
 import re
 import statistics
 from collections import defaultdict
@@ -29,8 +30,8 @@ Figures = Mapping[Row, Mapping[str, list[float]]]
 class Table(NamedTuple):
     """A table of medians, with a row for each label and a column for each server.
 
-    ``better`` is 1 if higher figures are better, and -1 if lower ones are. Such a table also shows each build's ratio
-    to ZooKeeper, and the README may quote its rows.
+    ``better`` is 1 if higher figures are better, and -1 if lower ones are. Such a table also shows a build's ratio
+    to ZooKeeper wherever neither is clearly faster, and the README may quote its rows.
     """
 
     title: str
@@ -52,6 +53,10 @@ _STEADY: Final = ("get", "set", "insert", "multi-20", "multi-read-50", "locks")
 _COMPILE_TIME: Final = ("compile", "compile", "s")
 _CLIENTS: Final = ("failover-clients", "failover-clients")
 _DISCONNECTED: Final = (*_CLIENTS, "stop_disconnected_percent")
+_LEADER_PERCENT: Final = 100 / 3
+"""The share of the failover benchmark's clients that use the leader."""
+_COUNTS: Final = ("_disconnects", "_failed_calls", "locks_lost")
+"""The endings of the names of figures that are counts."""
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 
 TABLES: Final = {
@@ -97,7 +102,7 @@ TABLES: Final = {
         "12 writers, of which 4 use the leader",
         {
             "the leader is stopped: disconnects": (*_CLIENTS, "stop_disconnects"),
-            "the leader is stopped: % disconnected": _DISCONNECTED,
+            "the leader is stopped: who is disconnected": _DISCONNECTED,
             "the leader is stopped: failed calls": (*_CLIENTS, "stop_failed_calls"),
             "the leader is killed: disconnects": (*_CLIENTS, "kill_disconnects"),
             "the leader is killed: failed calls": (*_CLIENTS, "kill_failed_calls"),
@@ -194,7 +199,7 @@ HEADLINE: Final = {
     "writes per second, 16 pipelining clients": ("throughput", "set-16x64", RATE),
     "reads per second, 200 clients": ("throughput", "get-200x1", RATE),
     "seconds without writes after the leader freezes": _SILENT_PAUSE,
-    "% of all clients that the leader's restart disconnects": _DISCONNECTED,
+    "clients that the leader's restart disconnects": _DISCONNECTED,
 }
 """The rows that the README always shows."""
 
@@ -229,8 +234,8 @@ def _load(folder: Path) -> tuple[dict[str, dict[str, Any]], Figures]:
 
 
 def setup_table(setups: Mapping[str, Mapping[str, Any]]) -> str:
-    """State the commit, the hardware and the versions once. If runs differ, list each value with its runs."""
-    labels = {"commit": "commit", "cpu": "processor", "cores": "cores", "python": "Python", "zookeeper": JAVA}
+    """State the release, the hardware and the versions once. If runs differ, list each value with its runs."""
+    labels = {"release": "trioquorum", "cpu": "processor", "cores": "cores", "python": "Python", "zookeeper": JAVA}
     labels |= {"java": "Java", "etcd": "etcd", "pysyncobj": "PySyncObj"}
     rows = []
     for fact, label in labels.items():
@@ -244,14 +249,30 @@ def setup_table(setups: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def medians(figures: Figures, shown: Table) -> str:
-    """Format a table of medians."""
-    compared = [build for build in BUILDS if shown.better and build in shown.servers]
+    """Format a table of medians. A build has a column of ratios only if one of its rows is within the noise."""
+    by_row = {row: figures.get(row, {}) for row in shown.rows.values()}
+    compared = [
+        build
+        for build in BUILDS
+        if shown.better and build in shown.servers and any(_format_close_ratio(it, build) for it in by_row.values())
+    ]
     lines = []
     for label, row in shown.rows.items():
-        by_server = figures.get(row, {})
-        cells = [number(statistics.median(by_server[it])) if it in by_server else "–" for it in shown.servers]
-        lines.append([label, *cells, *(_format_ratio(by_server, build) for build in compared)])
+        by_server = by_row[row]
+        cells = [_format_median(row, by_server[it]) if it in by_server else "–" for it in shown.servers]
+        lines.append([label, *cells, *(_format_close_ratio(by_server, build) for build in compared)])
     return table([shown.title, *shown.servers, *(f"{build} ÷ {JAVA}" for build in compared)], lines)
+
+
+def _format_median(row: Row, values: Sequence[float]) -> str:
+    """Format a row's median. A count has no decimals, and the share of disconnected clients says who they are."""
+    median = statistics.median(values)
+    if row == _DISCONNECTED:
+        # The leader's own clients are always disconnected, so their share means that no other client was.
+        if math.isclose(median, _LEADER_PERCENT, abs_tol=0.01):
+            return "only its own clients"
+        return "all" if median == 100 else f"{number(median)} %"
+    return f"{median:,g}" if row[2].endswith(_COUNTS) else number(median)
 
 
 def _ratio(by_server: Mapping[str, list[float]], build: str) -> float | None:
@@ -260,11 +281,12 @@ def _ratio(by_server: Mapping[str, list[float]], build: str) -> float | None:
     return statistics.median(ours) / statistics.median(theirs) if ours and theirs and all(ours + theirs) else None
 
 
-def _format_ratio(by_server: Mapping[str, list[float]], build: str) -> str:
-    """Return the ratio of the medians, and the range of the ratio by round."""
+def _format_close_ratio(by_server: Mapping[str, list[float]], build: str) -> str:
+    """Return the ratio of the medians and its range by round if that range includes 1, or else an empty string."""
     if (ratio := _ratio(by_server, build)) is None:
-        return "–"
-    return f"{number(ratio)} ({spread([a / b for a, b in zip(by_server[build], by_server[JAVA], strict=True)])})"
+        return ""
+    by_round = [ours / theirs for ours, theirs in zip(by_server[build], by_server[JAVA], strict=True)]
+    return f"{number(ratio)} ({spread(by_round)})" if min(by_round) <= 1 <= max(by_round) else ""
 
 
 def headline_rows(figures: Figures) -> dict[str, Row]:

@@ -40,6 +40,7 @@ def test_published_tables_match_the_data_files(page):
 def test_published_run_is_complete_and_compares_with_the_pinned_release(run):
     setup, series = data_files.read(publish.RESULTS / f"{run}.jsonl")
     assert publish.find_refusals(run, series) == []
+    assert setup["release"]
     pinned = re.search(r"<artifactId>zookeeper</artifactId>\s*<version>(.*?)<", java.POM.read_text())[1]
     assert setup.get("zookeeper") == (pinned if run in tables.RUNS_WITH_ZOOKEEPER else None)
 
@@ -73,7 +74,7 @@ def test_output_of_a_run_reaches_its_table_and_survives_a_failed_or_refused_run(
     file.unlink()
     with pytest.raises(subprocess.CalledProcessError):
         publish.measure("failover", [], tmp_path)
-    assert cells(tables.generate(tmp_path)["failover"])[0][1:] == ["–", "2.00", "4.00", "–", "0.500 (0.250–1.50)"]
+    assert cells(tables.generate(tmp_path)["failover"])[0][1:] == ["–", "2.00", "4.00", "0.500 (0.250–1.50)"]
     assert data_files.read(tmp_path / "failover.jsonl")[1][1].jit_share == WARM
 
 
@@ -117,6 +118,27 @@ def test_ratio_of_each_build_has_its_range_by_round():
     assert cells(table) == [["label", "2.00", "8.00", "0.500 (0.250–1.50)", "2.00 (1.00–2.00)"]]
 
 
+def test_ratio_is_shown_only_where_its_range_includes_one():
+    close, clear = ("run", "workload", "close"), ("run", "workload", "clear")
+    figures = {close: {COMPILED: [3, 4, 5], PURE: [1] * 3, JAVA: [4] * 3}, clear: {COMPILED: [8] * 3, JAVA: [4] * 3}}
+    table = tables.medians(figures, tables.Table("", {"a": close, "b": clear}, [COMPILED, PURE], better=1))
+    assert cells(table) == [["a", "4.00", "1.00", "1.00 (0.750–1.25)"], ["b", "8.00", "–", ""]]
+
+
+@pytest.mark.parametrize(
+    ("figure", "value", "shown"),
+    [
+        ("stop_disconnects", 4.0, "4"),
+        ("stop_disconnected_percent", 33.3333, "only its own clients"),
+        ("stop_disconnected_percent", 41.6667, "41.7 %"),
+        ("stop_disconnected_percent", 100.0, "all"),
+    ],
+)
+def test_disconnects_are_whole_numbers_and_say_who_is_affected(figure, value, shown):
+    row = ("failover-clients", "failover-clients", figure)
+    assert cells(tables.medians({row: {PURE: [value] * 3}}, tables.Table("", {"": row}, [PURE]))) == [["", shown]]
+
+
 WRITER = ("writer", "set-1x1", tables.RATE)
 EIGHT_WRITERS = ("throughput", "set-8x1", tables.RATE)
 MULTI_CPU = ("one-server", "multi-20", tables.CPU)
@@ -144,9 +166,9 @@ def test_unknown_run_is_named_with_the_known_ones():
         publish.main(["nope"])
 
 
-def test_runs_of_different_commits_are_named():
-    setups = {"idle": {"commit": "a", "cores": 2}, "memory": {"commit": "b", "cores": 2}}
-    expected = [["commit", "a (runs: idle)"], ["commit", "b (runs: memory)"], ["cores", "2"]]
+def test_runs_of_different_releases_are_named():
+    setups = {"idle": {"release": "a", "cores": 2}, "memory": {"release": "b", "cores": 2}}
+    expected = [["trioquorum", "a (runs: idle)"], ["trioquorum", "b (runs: memory)"], ["cores", "2"]]
     assert cells(tables.setup_table(setups)) == expected
 
 
