@@ -90,7 +90,7 @@ def instructions(_night: Night) -> Iterator[Step]:
 
 
 def seeds(night: Night) -> Iterator[Step]:
-    """Fresh seeds of the simulator, on the compiled build."""
+    """Fresh seeds of the simulator, on the compiled build: 150 in a slice, and 3,000 in all."""
     for offset in range(0, SEEDS_PER_DATE if night.full else 3 * SEEDS_PER_STEP, SEEDS_PER_STEP):
         options = f"--seed {night.date.toordinal() * SEEDS_PER_DATE + offset} --seeds {SEEDS_PER_STEP} --jobs 1"
         yield Step(f"from {offset}", f"{COMPILED} python -m trioquorum simulate {options}")
@@ -112,7 +112,10 @@ def _find_slowly_linted_files() -> list[str]:
 
 
 def newest(night: Night) -> Iterator[Step]:
-    """The quick and slow tests and the asyncio idioms on the newest Python. CI runs only a sample there."""
+    """The tests of the client, TLS and the command line, and the asyncio idioms, on the newest Python.
+
+    CI runs only a sample there.
+    """
     for number in night.slices(4):
         options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
         yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
@@ -122,7 +125,10 @@ def newest(night: Night) -> Iterator[Step]:
 
 
 def upstream(night: Night) -> Iterator[Step]:
-    """ZooKeeper's and Curator's own tests."""
+    """ZooKeeper's and Curator's own tests.
+
+    Some of Curator's have races, so repeat a failed one before you suspect the server.
+    """
     for number in night.slices():
         command = f"{COMPILED} python -m {INTEROP}.upstream_suite --jobs 3 --slice {number}/{DAYS}"
         yield Step(str(number), command, realtime=True)
@@ -143,7 +149,10 @@ def previous(_night: Night) -> Iterator[Step]:
 
 
 def copies(_night: Night) -> Iterator[Step]:
-    """``ops/demo`` and ``ops/test`` in fresh copies. One ignores the lock file, to test the newest libraries."""
+    """``ops/demo`` and ``ops/test``, with its usual retry, as an ordinary user and in a path with a space.
+
+    They run in a source archive with the locked libraries, and in a shallow clone with the newest ones.
+    """
     yield Step("archive", "python -m ops.ci.fresh_copy archive", realtime=True)
     yield Step("unpinned shallow clone", "python -m ops.ci.fresh_copy shallow-clone --unpinned", realtime=True)
 
@@ -161,7 +170,10 @@ def soak(night: Night) -> Iterator[Step]:
 
 
 def power(night: Night) -> Iterator[Step]:
-    """Power failures under real file systems. A slice runs one file system."""
+    """Power failures under ext4, XFS and btrfs, with a control that must lose writes.
+
+    A slice runs one file system. The campaign needs FUSE and three free loop devices.
+    """
     systems = ("ext4", "ext4-writeback", "xfs", "btrfs")
     for number in night.slices(len(systems)):
         size = "--cuts 48 --seconds 120" if night.full else "--cuts 12 --seconds 30"
@@ -169,7 +181,11 @@ def power(night: Night) -> Iterator[Step]:
 
 
 def ageing(night: Night) -> Iterator[Step]:
-    """The ageing tests at full size. They run every night, whereas ``tests`` reaches each case once in a rotation."""
+    """Hundreds of restarts and elections while every recipe is used.
+
+    Afterwards, znodes, watches, files and memory must be within fixed bounds. These tests run every night at full size,
+    whereas ``tests`` reaches each case once in a rotation.
+    """
     command = f"{PYTEST} --nightly --randomly-seed={night.seed} tests/ageing"
     yield Step("real time", f"{command} -m 'nightly and realtime'", realtime=True)
     yield Step("simulated", f"{command} -m 'nightly and not realtime'")
@@ -181,8 +197,12 @@ def bench(night: Night) -> Iterator[Step]:
 
 
 def containers(night: Night) -> Iterator[Step]:
-    """The shipped deployments. A slice builds the images and runs one deployment."""
-    deployments = ("compose", "programs api-server", "compose-app", "programs kubelet", "systemd")
+    """The shipped deployments, whose servers are killed and restarted while clients write.
+
+    No acknowledged write may be lost. A slice builds the images and runs one deployment. The campaign installs podman,
+    containerd and Kubernetes, and has been run only with version 1 of control groups.
+    """
+    deployments = ("compose", "programs api-server", "compose-app", "programs kubelet", "programs locks", "systemd")
     stages = " ".join(deployments[number - 1] for number in night.slices(len(deployments)))
     yield Step("stages", f"python -m {INTEROP}.containers --install images {stages}", realtime=True)
 

@@ -1,13 +1,19 @@
 """Run one day's slice of every test campaign, or everything with --all. Exits with 1 if a step fails.
 
-Nothing is retried. Each step's log, the results and the duration of each test are kept below build/nightly.
+A campaign is a long test suite. The date selects its slice and the random seeds, so that any 14 consecutive days cover
+every case. Nothing is retried. Each step's log, the results and the duration of each test are kept below build/nightly.
+
+With --all, the run takes many hours. If it is interrupted, run it again to continue with the unfinished steps. A failed
+step is not repeated until you change the sources, or delete its line from the run's results.tsv.
 """
 
 import argparse
+import inspect
 import os
 import signal
 import subprocess
 import sys
+import textwrap
 import zlib
 from collections import deque
 from datetime import UTC, date, datetime
@@ -126,11 +132,22 @@ def describe_sources() -> str:
     return f"{commit}+{zlib.crc32(changes):x}" if changes else commit
 
 
+def describe_campaigns() -> str:
+    """Return the name and the docstring of each campaign, for the help."""
+    entries = (f"  {name}\n{textwrap.indent(inspect.getdoc(it) or '', '    ')}" for name, it in CAMPAIGNS.items())
+    return "campaigns:\n" + "\n".join(entries).replace("``", "`")
+
+
 def main() -> int:
     """Run the command."""
     now = datetime.now(UTC)
-    parser = argparse.ArgumentParser(prog="ops/nightly", description=__doc__)
-    parser.add_argument("campaigns", nargs="*", metavar="CAMPAIGN", help=f"by default all of: {', '.join(CAMPAIGNS)}")
+    parser = argparse.ArgumentParser(
+        prog="ops/nightly",
+        description=__doc__,
+        epilog=describe_campaigns(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("campaigns", nargs="*", metavar="CAMPAIGN", help="the campaigns to run (default: all)")
     parser.add_argument(
         "--date",
         type=date.fromisoformat,
