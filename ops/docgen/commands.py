@@ -3,7 +3,7 @@
 import argparse
 import inspect
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -43,9 +43,12 @@ def page() -> str:
             parts += _section(name, commands[name], shared, list(connection.values()) if name in connecting else [])
     parts += ["## Shared arguments and options\n", _list([row for row in shared if row not in connection.values()])]
     parts += ["## Connection options\n", _list(list(connection.values()))]
+    options_by_commands = defaultdict(list)
     for option in connection:
-        if lacking := [f"`{name}`" for name in connecting if option not in rows[name]]:
-            parts.append(f"These commands do not take `{option}`: {', '.join(lacking)}.\n")
+        if lacking := ", ".join(f"`{name}`" for name in connecting if option not in rows[name]):
+            options_by_commands[lacking].append(f"`{option}`")
+    for lacking, options in options_by_commands.items():
+        parts.append(f"These commands do not take {' or '.join(options)}: {lacking}.\n")
     return "\n".join(parts)
 
 

@@ -34,6 +34,9 @@ TABLES: Final[Mapping[str, tuple[type[msgspec.Struct], str]]] = {
     "peer_sasl": (PeerSaslSettings, "SASL DIGEST-MD5 authentication for `tcp://` peer links."),
 }
 
+DEFAULTS_IF_UNSET: Final = {"keep_connections": "true"}
+"""The constant defaults of fields that are declared as None, because test servers have another default."""
+
 
 def page() -> str:
     """Return the page: its existing introduction, followed by freshly generated tables."""
@@ -64,7 +67,7 @@ def _table(table: str, kind: type[msgspec.Struct]) -> str:
     rows = (
         (
             f"`{field.name}`",
-            _default(field),
+            DEFAULTS_IF_UNSET.get(field.name) or _default(field),
             f"`{key}`" if (key := ZOOKEEPER_KEYS.get(prefix + field.name)) else "",
             about[field.name],
         )

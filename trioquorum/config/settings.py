@@ -69,8 +69,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     sync_limit_ticks: int = 5
     """The heartbeat timeout between the leader and a learner.
 
-    If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect, and
-    followers replace a leader that ignores their probe for an eighth of it, but at least 1.25 seconds.
+    If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect.
+    Followers then also replace a silent leader sooner, after 2.5 seconds by default: they wait until its heartbeat is
+    overdue, probe it, and wait for an eighth of this timeout. Each of the two waits lasts at least 1.25 seconds.
     """
 
     min_session_timeout_ms: int = 0
@@ -86,9 +87,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Whether the leader accepts clients."""
 
     keep_connections: bool | None = None
-    """Keep client connections open across a leader change where that is safe, which it never is with an oracle.
+    """Keep client connections open across a leader change where that is safe. ZooKeeper closes all connections.
 
-    If unset, this is true, except in the test servers of ``trioquorum.testing``. ZooKeeper closes all connections.
+    If unset, this is true, except in the test servers of ``trioquorum.testing``. An ensemble with a tie-breaker
+    (``oracle_path``) keeps no connection.
     """
 
     quorum_listen_on_all_ips: bool = False
@@ -221,7 +223,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """
 
     oracle_path: str = ""
-    """An optional file for ensembles of two voters: while it begins with ``1``, this server may lead alone."""
+    """The file of a tie-breaker (oracle) for two voters: while it begins with ``1``, this server may lead alone."""
 
     observer_election_delay_ms: int = 200
     """The maximum random delay before an observer that lost its leader reconnects, to avoid a thundering herd."""
