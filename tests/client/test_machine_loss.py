@@ -78,7 +78,7 @@ async def lose_locks(it, leader_fault, follower_faults, phase_s):
 async def test_no_lock_is_lost_with_a_minority(voters, leader_fault, follower_faults, observers, phase_s):
     async with open_machines(voters, observers=observers) as it:
         lost = await lose_locks(it, leader_fault, follower_faults, phase_s)
-    # A deaf leader keeps sending heartbeats, so it stays for syncLimit (failover.md).
+    # A deaf leader keeps sending heartbeats, so it stays for syncLimit (quorum-protocol §15).
     assert bool(lost) == (leader_fault == "deaf"), lost
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.interop.containers.images import read_manual_file
 from tests.compatibility.interop.containers.manifests import read_manifests
 
 ROOT = Path(__file__).parents[2]
@@ -68,6 +67,6 @@ def test_manifest_has_the_settings_of_the_restricted_pod_security_level(manifest
 
 def test_required_compose_variables_have_an_error_message():
     """Without a message, podman-compose 1.0 leaves the reference unexpanded, so that its text becomes the secret."""
-    messages = re.findall(r"\$\{\w+:\?(.*?)}", read_manual_file("cluster-deployment.md", "compose.yaml"))
+    messages = re.findall(r"\$\{\w+:\?(.*?)}", (ROOT / "ops/container/embedded/compose.yaml").read_text())
     assert messages
     assert all(messages)

@@ -99,7 +99,7 @@ def test_exactly_the_deliberate_differences_have_an_expected_message():
 
 
 def test_every_exclusion_has_a_reason_and_deliberate_ones_are_documented():
-    differences = (Path(__file__).parents[3] / "ops/docs/verification.md").read_text(encoding="utf-8")
+    differences = (Path(__file__).parent / "upstream_suite/README.md").read_text(encoding="utf-8")
     for test, reason in EXCLUDED.items():
         name = test.partition("#")[0]
         assert name in CLASSES

@@ -9,9 +9,9 @@ import pytest
 from tests.protocol.explorer.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "ops/docs/guarantees.md").read_text()
+TEXT = (ROOT / "ops/docs/guarantees.md").read_text().partition("## Known issues")[0]
 SECTIONS = dict(re.findall(r"^## (.+)\n((?:(?!## ).*\n)+)", TEXT, re.MULTILINE))
-CHECKS = (ROOT / "ops/docs/verification.md").read_text().partition("## What checks each guarantee")[2]
+CHECKS = (ROOT / "tests/guarantees.md").read_text()
 TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
 

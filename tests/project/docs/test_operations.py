@@ -41,7 +41,7 @@ TOOLS = (
 
 NOT_RUN = {
     ("ops/docs/production.md", "pip install"): "compiles for minutes; the test links its own environment instead",
-    ("ops/docs/upgrade.md", "pip install"): "the same",
+    ("ops/docs/restart.md", "pip install"): "the same",
     ("ops/docs/web-page.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
     ("ops/docs/passwords.md", "kerberos_keytab"): "test_kerberos.py runs it",
     ("ops/docs/passwords.md", "create /billing"): "the same",
@@ -259,7 +259,7 @@ def undo(reader):
 
 
 def hand_over(reader):
-    """The page's rolling restart is part of the upgrade, which follows."""
+    """The page's rolling restart is part of its upgrade, which follows."""
     reader.servers[0].run(reader.block("trioquorum handover").strip() + " --tls-authority ca.pem" * reader.is_secured)
     reader.wait_until_ready()
     assert reader.leader() == 2
@@ -358,8 +358,8 @@ SECURING = [("ops/docs/tls.md", turn_on_tls), ("ops/docs/passwords.md", require_
 MAINTAINING = [
     ("ops/docs/backup.md", back_up_and_restore),
     ("ops/docs/restart.md", hand_over),
-    ("ops/docs/upgrade.md", upgrade),
-    ("ops/docs/replace.md", replace),
+    ("ops/docs/restart.md", upgrade),
+    ("ops/docs/resize.md", replace),
     ("ops/docs/resize.md", resize),
 ]
 

@@ -205,7 +205,7 @@ class RandomOperator:
         fleet.distribute()
         return await self._start_in_any_order()
 
-    # replace.md
+    # resize.md, Replace a dead server
 
     async def replace_dead_servers(self):
         fleet = self.fleet
@@ -370,7 +370,7 @@ class RandomOperator:
         return bool(stopped)
 
     def _poses_as_member(self, machine):
-        """A server with a member's id and the members' list cannot be told from that member. replace.md forbids it.
+        """A server with a member's id and the members' list cannot be told from that member. resize.md forbids it.
 
         It may have that list on its disk, or learn it from another former server.
         """

@@ -100,7 +100,7 @@ def run_manual_file(_cache, scratch):
     """The stage ``compose-app``: the manual's Compose file, whose services each embed a peer."""
     images.build_app_image(scratch)
     file = scratch / "compose.yaml"
-    file.write_text(images.read_manual_file("cluster-deployment.md", "compose.yaml"))
+    file.write_text((ROOT / "ops/container/embedded/compose.yaml").read_text())
     project = ComposeProject(file, dict.fromkeys(["app-1", "app-2", "app-3"], 2888), scratch, published=False)
     with _running(project, images.APP_SECRET) as workload:
         wait_for(
