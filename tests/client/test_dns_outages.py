@@ -1,5 +1,6 @@
 """A session resumes at a host's last addresses while DNS is slow or fails, and still follows what DNS answers."""
 
+import errno
 import socket
 import threading
 import time
@@ -11,8 +12,9 @@ import pytest
 import trioquorum
 from tests.client.kit import BACKENDS
 from tests.kit.launcher import free_ports
-from trioquorum.client import connect_tcp, dns_srv, host_addresses, servers
+from trioquorum.client import connect_tcp, dns_srv, host_addresses, probes, servers
 from trioquorum.client.connector import use_members
+from trioquorum.client.recipes import Lock
 from trioquorum.client.servers import Server
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.testing import ZooKeeper
@@ -21,9 +23,13 @@ pytestmark = pytest.mark.realtime
 
 HERE, ELSEWHERE = "127.0.0.1", "127.0.0.2"
 
+ERRORS = {name: (socket.gaierror, getattr(socket, name)) for name in dir(socket) if name.startswith("EAI_")}
+ERRORS["EAI_SYSTEM"] = OSError, errno.EMFILE  # Python reports this one as the underlying error.
+FAULTS = ["hangs", "EAI_AGAIN", "EAI_NONAME"]
+
 
 class Dns:
-    """Resolves every name under ``.test`` to ``address``, unless it has a fault."""
+    """Resolves every name under ``.test`` to ``address``, unless it has a fault: "hangs", or a key of ``ERRORS``."""
 
     def __init__(self):
         self.address, self.fault, self.answered, self.released = HERE, None, Counter(), threading.Event()
@@ -35,8 +41,9 @@ class Dns:
             return self._getaddrinfo(host, *args, **options)
         if self.fault == "hangs":
             self.released.wait()
-        if self.fault in ("fails", "removed"):
-            raise socket.gaierror(socket.EAI_AGAIN if self.fault == "fails" else socket.EAI_NONAME, self.fault)
+        if (fault := self.fault) in ERRORS:
+            error_type, code = ERRORS[fault]
+            raise error_type(code, fault)
         found = self._getaddrinfo(self.address, *args, **options)
         self.answered[name] += threading.current_thread().name == "trioquorum DNS"
         return found
@@ -57,7 +64,7 @@ async def wait_until(condition):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("source", ["connect string", "SRV records", "member list", "set_hosts"])
 def test_session_resumes_at_every_server_without_dns(server, dns, monkeypatch, source, fault, backend):
     listed = [("a.test", server.port), ("b.test", server.port)]
@@ -83,17 +90,26 @@ def test_session_resumes_at_every_server_without_dns(server, dns, monkeypatch, s
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.parametrize("error", ERRORS)
+async def test_no_resolver_error_erases_the_last_addresses(dns, monkeypatch, error):
+    monkeypatch.setattr(host_addresses, "REFRESH_TIMEOUT_S", 20)
+    host = host_addresses.HostAddresses("a.test")
+    await host.resolve()
+    dns.fault = error
+    for _ in range(2):
+        addresses, guard = await host.resolve()
+        assert (addresses, guard is None) == ([HERE], False)
+
+
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("change", ["moved", "removed"])
 @pytest.mark.parametrize("lookup", ["fast", "slow"])
-def test_attempt_follows_the_answer_of_its_lookup(server, dns, monkeypatch, lookup, change, backend):
+def test_attempt_follows_the_answer_of_its_lookup(server, dns, monkeypatch, lookup, backend):
     connect_address, tried = anyio.connect_tcp, []
-    answer = "removed" if change == "removed" else None
 
     async def connect_unless_old(host, port):
         tried.append(host)
         if host == HERE:
-            dns.fault = answer
+            dns.fault = None
             dns.released.set()
             await anyio.sleep_forever()
         return await connect_address(HERE, port)
@@ -103,21 +119,17 @@ def test_attempt_follows_the_answer_of_its_lookup(server, dns, monkeypatch, look
         await (await dial()).aclose()
         monkeypatch.setattr(anyio, "connect_tcp", connect_unless_old)
         monkeypatch.setattr(host_addresses, "REFRESH_TIMEOUT_S", 20 if lookup == "fast" else 0)
-        dns.address, dns.fault = ELSEWHERE, answer if lookup == "fast" else "hangs"
+        dns.address, dns.fault = ELSEWHERE, None if lookup == "fast" else "hangs"
         if lookup == "slow":
             with pytest.raises(LinkClosed, match="address has changed"):
                 await dial()
-        if change == "moved":
-            await (await dial()).aclose()
-        else:
-            with pytest.raises(OSError, match="removed"):
-                await dial()
+        await (await dial()).aclose()
 
     anyio.run(main, backend=backend)
-    assert tried == [HERE] * (lookup == "slow") + [ELSEWHERE] * (change == "moved")
+    assert tried == [HERE] * (lookup == "slow") + [ELSEWHERE]
 
 
-@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("fault", FAULTS)
 async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
     dial = Server("a.test", server.port)
     await (await dial()).aclose()
@@ -151,7 +163,7 @@ async def test_embedded_client_resolves_the_other_members_in_advance(dns, tmp_pa
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("fault", ["hangs", "fails"])
+@pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("successor", ["ensemble", "silent"])
 def test_session_survives_the_reuse_of_an_old_address(server, dns, monkeypatch, successor, fault, backend):
     connect_address, ports, reached = anyio.connect_tcp, {HERE: server.port, ELSEWHERE: server.port}, []
@@ -179,6 +191,58 @@ def test_session_survives_the_reuse_of_an_old_address(server, dns, monkeypatch, 
     with ZooKeeper() as other, socket.create_server((HERE, 0)) as silent:
         monkeypatch.setattr(anyio, "connect_tcp", connect_by_table)
         anyio.run(main, backend=backend)
+
+
+@pytest.mark.parametrize(
+    "successor",
+    ["refusal", "older ensemble", "newer ensemble"]
+    + [pytest.param(name, marks=pytest.mark.slow) for name in ("black hole", "silent server")],
+)
+async def test_holder_keeps_its_lock_if_it_tries_a_deleted_host_first(server, dns, monkeypatch, successor):
+    connect_address, tried = anyio.connect_tcp, []
+
+    async def connect_to_successor(host, port):
+        if port != deleted.port:
+            return await connect_address(host, server.port)
+        tried.append(host)
+        if successor == "black hole":
+            await anyio.sleep_forever()
+        return await connect_address(host, {"refusal": port, "silent server": silent_port}.get(successor, other.port))
+
+    with ZooKeeper() as other, socket.create_server((HERE, 0)) as silent:
+        deleted, silent_port = Server("a.test", *free_ports(1)), silent.getsockname()[1]
+        async with connect_tcp(f"b.test:{server.port}") as client, Lock(client, "/deleted-host"):
+            session, shared = client.session, client.shared_session
+            shared.dialer.set_dials([deleted, shared.dialer.server, Server("c.test", server.port)])
+            await wait_until(lambda: len(dns.answered) == 3)
+            if successor == "newer ensemble":
+                shared.core.last_zxid = 0
+            monkeypatch.setattr(anyio, "connect_tcp", connect_to_successor)
+            dns.fault = "EAI_NONAME"
+            shared.dialer.disconnect("the host was deleted")
+            assert await client.retry(client.get_children, "/deleted-host")
+            assert (client.session, tried[0]) == (session, HERE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+async def test_older_ensemble_at_an_old_address_is_not_taken_for_data_loss(server, dns, monkeypatch, fault):
+    connect_address = anyio.connect_tcp
+    monkeypatch.setattr(probes, "RESET_AFTER_TIMEOUTS", 0)
+    with ZooKeeper() as other:
+        async with connect_tcp(f"a.test:{server.port}") as client:
+            session, dialer = client.session, client.shared_session.dialer
+            await client.create("/newer-", sequence=True, ephemeral=True)
+            dialer.server.refresh_addresses()
+            monkeypatch.setattr(anyio, "connect_tcp", lambda host, _: connect_address(host, other.port))
+            dns.fault = fault
+            dialer.disconnect("the server has moved")
+            await wait_until(lambda: "older data" in dialer.failure)
+            monkeypatch.setattr(anyio, "connect_tcp", connect_address)
+            dns.fault = None
+            dns.released.set()
+            await client.retry(client.exists, "/")
+            assert client.session == session
 
 
 async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch):

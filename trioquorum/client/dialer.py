@@ -171,7 +171,7 @@ class Dialer:
     async def _connect_once(self, dial: Dial, index: int) -> bool:
         """Run one connection until it ends; return whether the session was established on it."""
         await anyio.lowlevel.checkpoint()
-        core, served, reached = self._session.core, False, False
+        core, served, reached, guard = self._session.core, False, False, None
         try:
             try_s = min(core.timeout_ms / 1000 / len(self.dials), self.attempt_timeout_s)
             with anyio.move_on_after(try_s if core.session else min(try_s, self.first_connect_timeout_s)) as attempt:
@@ -183,7 +183,7 @@ class Dialer:
                     try:
                         self.remote = stream.extra(SocketAttribute.remote_address, None)
                         with direct_io(stream) as direct:
-                            link = await self._handshake(direct, find_fallback_guard(stream))
+                            link = await self._handshake(direct, guard := find_fallback_guard(stream))
                             if served := core.state.connected:
                                 await self._serve(link)
                     finally:
@@ -202,7 +202,7 @@ class Dialer:
             if refused:
                 if isinstance(error, anyio.EndOfStream | anyio.BrokenResourceError):
                     self.record_failure(_describe_refusal(dial), _RANK_RESPONDED)
-                await self._check_data_loss(dial)
+                await self._check_data_loss(dial, is_old_address=guard is not None)
         return served
 
     async def _handshake(self, stream: ByteStream | DirectStream, guard: FallbackGuard | None) -> Link:
@@ -235,7 +235,7 @@ class Dialer:
                 raise LinkClosed("another server has a leader")
             self._next_index += 1
 
-    async def _check_data_loss(self, dial: Dial) -> None:
+    async def _check_data_loss(self, dial: Dial, *, is_old_address: bool) -> None:
         """Give up the session and its last zxid if a server keeps refusing the client because it has older data."""
         session = self._session
         core, timeout_s = session.core, session.core.timeout_ms / 1000
@@ -247,7 +247,11 @@ class Dialer:
             return
         reason = "the server has older data than this client has seen; was it wiped or restored?"
         self.record_failure(reason, _RANK_OLDER_DATA)
-        if self._data_loss.is_lost(index, timeout_s):
+        if not self._data_loss.is_lost(index, timeout_s):
+            return
+        if is_old_address and isinstance(dial, Server):
+            dial.require_lookup()  # The address may belong to another ensemble by now.
+        else:
             problem = "the servers have lost data (their zxid is %#x, this client saw %#x); fencing tokens may repeat"
             LOGGER.error(problem, zxid, core.last_zxid)
             core.last_zxid = 0

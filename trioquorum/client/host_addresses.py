@@ -2,10 +2,10 @@
 
 A failed machine may take a DNS server with it, and a lease ends before the resolver has tried the next one. But an old
 address may belong to another ensemble by now. That ensemble cannot resume the session, so resuming is safe. It would
-report the session as expired and grant a new one, so both of these need an address that DNS has just returned.
+report the session as expired, seem to have lost data, or grant a new session. The client accepts these three outcomes
+only from an address that DNS has just returned.
 """
 
-import socket
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future  # noqa: TID251 - DNS lookups run in threads
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -28,14 +28,16 @@ RETRY_DELAY_S: Final = 0.5
 REFRESH_AGE_S: Final = 60.0
 """The age from which a connected client resolves a host again."""
 
-_NO_SUCH_HOST: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
-
 FallbackGuard = Callable[[], AbstractAsyncContextManager[None]]
 """Wraps a step of connecting to last addresses, and raises ``LinkClosed`` once DNS shows that they are outdated."""
 
 
 class HostAddresses:
-    """Resolves one host name, and keeps the result until DNS returns another or answers that the name is unknown."""
+    """Resolves one host name, and keeps the result until DNS returns another.
+
+    No error erases the result, because glibc can report an outage as an unknown name. A host that was really deleted
+    therefore costs a connection attempt, like a dead one.
+    """
 
     def __init__(self, host: str) -> None:
         self._host = host
@@ -45,12 +47,7 @@ class HostAddresses:
 
     def _query(self) -> list[str]:
         """Resolve the host in the lookup's thread, so that the result counts even if no caller waits any more."""
-        try:
-            self._last = found = resolve_host(self._host)
-        except socket.gaierror as error:
-            if error.errno in _NO_SUCH_HOST:
-                self._last = []
-            raise
+        self._last = found = resolve_host(self._host)
         return found
 
     def refresh(self) -> None:
@@ -74,7 +71,7 @@ class HostAddresses:
         run = self._lookup.start(keep_result=False)
         with anyio.move_on_after(max(0.0, self._lookup.started_at + REFRESH_TIMEOUT_S - elapsed_s())):
             await wait_done(run)
-        if run.done() and (run.exception() is None or not self._last):
+        if run.done() and run.exception() is None:
             return run.result(), None
         return previous, partial(self._guard, previous, run)
 
@@ -84,7 +81,7 @@ class HostAddresses:
 
         async def cancel_if_outdated() -> None:
             await wait_done(latest := run)
-            while latest.exception() is not None and self._last:
+            while latest.exception() is not None:
                 await anyio.sleep(RETRY_DELAY_S)
                 await wait_done(latest := self._lookup.start(keep_result=False))
             if not set(used) <= set(self._last):
