@@ -30,7 +30,7 @@ from trioquorum.events import (
     VotersUnreached,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import ElectionDriver
+from trioquorum.peer.electing import PROBE_INTERVAL_TICKS, ElectionDriver
 from trioquorum.peer.history_transfer import CONNECT_TIMEOUT_S
 from trioquorum.peer.leadership import Leadership
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
@@ -205,6 +205,26 @@ async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clo
         for _ in range(25):
             assert {stats.unreached for stats in all_stats} == {()}
             await trio.sleep(TICK_S)
+
+
+@pytest.mark.parametrize("offset_ms", sample(range(-120, 60, 10), quick=[-40, 10], long=0))
+@pytest.mark.parametrize("restarts", [True, False], ids=["restart", "lost leader"])
+async def test_voter_that_is_briefly_looking_during_a_probe_causes_no_report(restarts, offset_ms, autojump_clock):
+    """A LOOKING peer ignores both probes and replies, so a missing reply says nothing about the link."""
+    network = MemoryNetwork()
+    async with open_ensemble(network, peers=3) as ensemble:
+        leader = await ensemble.wait_serving()
+        one, other = (peer for peer in ensemble.peers if peer != leader)
+        for peer in (leader, other):
+            network.delay(node(one), node(peer), 0.02)
+        await trio.sleep_until(PROBE_INTERVAL_TICKS * Settings().tick_time_ms / 1000 + offset_ms / 1000)
+        if restarts:
+            await ensemble.crash(one)
+            await ensemble.start(one)
+        else:
+            network.break_links(node(one), node(leader))
+        await trio.sleep(12)
+        assert [it for it in ensemble.trace if isinstance(it.event, VotersUnreached)] == []
 
 
 @pytest.mark.slow
