@@ -1,16 +1,17 @@
 """Connections survive a leader change with exact results, or close for a logged reason (quorum-protocol §29)."""
 
 import gc
+from itertools import cycle
 
 import pytest
 import trio
 
-from tests.kit.frame_client import sync
+from tests.kit.frame_client import Raw, sync
 from tests.kit.raw_clients import CLOSE, OPEN_ACL, PING, buffer, create, exists, request, text
 from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code, RoleEnded
 from trioquorum.events import Audited, ConnectionsKept, SessionClosed, StateChanged
-from trioquorum.limits import Throttles
+from trioquorum.limits import Limits, Throttles
 from trioquorum.peer import parked_clients
 from trioquorum.pipeline.parked_service import ParkedService
 from trioquorum.pipeline.service import Service
@@ -18,6 +19,7 @@ from trioquorum.storage.database import Database
 from trioquorum.testing.network import node_name as node
 from trioquorum.wire.records import Op, Xid
 from trioquorum.wire.renewal import RENEWAL
+from trioquorum.zab.leader_placement import Trouble
 from trioquorum.zab.parking import Reason
 
 LOGIN = request(Xid.AUTH, Op.AUTH, bytes(4) + text("digest") + text("user:password"))
@@ -75,6 +77,45 @@ async def test_handover_resumes_the_connections_of_every_server_in_batches(autoj
             await it.ensemble.peers[it.ensemble.leader()].leadership.hand_over()
             for client in clients:
                 assert (await call(client, create(xid, f"/{client.session}-{xid}"))).err == 0
+
+
+def hang_log(it):
+    it.ensemble.peers[it.leader].disk.flush_latency_s = 60
+
+
+def fill_memory(it):
+    it.ensemble.peers[it.leader].other_memory_bytes = 7 << 20
+
+
+def slow_down_disk(it):
+    it.ensemble.peers[it.leader].disk.flush_latency_s = 0.7
+
+
+DEGRADATIONS = {Trouble.HUNG_LOG: hang_log, Trouble.NO_CAPACITY: fill_memory, Trouble.SLOW: slow_down_disk}
+
+
+@pytest.mark.parametrize("trouble", Trouble, ids=lambda trouble: trouble.name)
+async def test_degraded_leader_closes_its_connections_and_followers_keep_theirs(autojump_clock, trouble):
+    async with open_stage(limits=Limits(memory_bytes_max=8 << 20)) as it:
+        clients = {peer: await it.connect(peer, timeout_ms=40_000) for peer in it.ensemble.peers}
+        await call(clients[1], create(1, "/large", bytes(200_000)))
+        DEGRADATIONS[trouble](it)
+        for xid in range(2, 40):
+            await call(clients[1], create(xid, f"/{xid}"))
+            await trio.sleep(0.5)
+            if it.events[it.leader, ConnectionsKept]:
+                break
+        await assert_closed(it, clients[it.leader], Reason.LEAVING, it.leader)
+        assert [(await it.outcome(peer)).kept for peer in (1, 2)] == [1, 1]
+
+
+async def test_epoch_rollover_keeps_the_connections_of_the_leader(autojump_clock):
+    async with open_stage(limits=Limits(epoch_txns_max=4)) as it:
+        client = await it.connect(it.leader)
+        for xid in range(1, 6):
+            assert (await call(client, create(xid, f"/{xid}"))).err == 0
+        assert it.ensemble.leader() != it.leader
+        assert (await it.outcome(it.leader)).kept == 1
 
 
 @pytest.mark.parametrize("sockets", [False, True])
@@ -215,6 +256,33 @@ async def test_pings_of_kept_connections_are_not_a_reconnect_storm(autojump_cloc
         assert it.events[1, SessionClosed] == [SessionClosed(session=dead.session)]
 
 
+@pytest.mark.parametrize("homes", [(1,), (1, 2)])
+@pytest.mark.parametrize("has_ended_session", [False, True])
+async def test_deferred_handshakes_count_towards_a_reconnect_storm(autojump_clock, has_ended_session, homes):
+    """The handshake of an ended session waits for a sync, and so does each one that arrives before that sync ends."""
+    settings = {"leader_serves": False, "tick_time_ms": 500}
+    async with open_stage(settings=settings, limits=Limits(connections_per_ip_max=0)) as it:
+        await call(ended := await it.connect(1), CLOSE)
+        clients = []
+
+        async def open_session():
+            clients.append(await it.connect(1, timeout_ms=1500))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(90):
+                nursery.start_soon(open_session)
+        await it.ensemble.crash()
+        await it.ensemble.start()
+        assert await it.ensemble.wait_serving() == 3
+        returned = []
+        for client, home in zip([ended] * has_ended_session + clients, cycle(homes), strict=False):
+            returned.append(await Raw.dial(it.ensemble, home))
+            await returned[-1].ask_session(client, 1500)
+            await trio.sleep(0.03)
+        for client in returned[has_ended_session:]:
+            await client.session_granted()
+
+
 @pytest.mark.parametrize("home", [1, 3])
 @pytest.mark.parametrize(("timeout_ms", "renews", "kept"), [(7999, True, 0), (8000, True, 1), (7999, False, 1)])
 async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, timeout_ms, renews, kept):
@@ -222,7 +290,8 @@ async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, t
         client = await it.connect(home, timeout_ms=timeout_ms)
         await call(client, request(1, Op.SYNC, RENEWAL) if renews else sync(1, "/"))
         await it.ensemble.peers[it.leader].leadership.hand_over()
-        assert (await it.outcome(home)).kept == kept
+        outcome = await it.outcome(home)
+        assert (outcome.kept, outcome.closed) == (kept, {} if kept else {Reason.SHORT_SESSION: 1})
 
 
 @pytest.mark.parametrize(("timeout_ms", "kept"), [(7999, 0), (8000, 1)])
@@ -232,7 +301,8 @@ async def test_holder_is_recognized_before_its_first_renewal(autojump_clock, tim
         ephemeral = (1).to_bytes(4, "big")
         await call(client, request(1, Op.CREATE, text("/lock") + buffer(b"") + OPEN_ACL + ephemeral))
         await it.crash_leader()
-        assert (await it.outcome(1)).kept == kept
+        outcome = await it.outcome()
+        assert (outcome.kept, outcome.closed) == (kept, {} if kept else {Reason.SHORT_SESSION: 1})
 
 
 @pytest.mark.parametrize("voters", [3, 5])

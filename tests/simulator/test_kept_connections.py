@@ -55,6 +55,9 @@ CLOSING_PLANS = {
     ),
     Reason.MISSED_MOVE: plan(abandon(Move.MISSED)),
     Reason.DEADLINE: plan(WRITE, peers=2),
+    Reason.SHORT_SESSION: plan(
+        interrupt(Progress.FORWARDED, Activity.PIPELINING), settings={"max_session_timeout_ms": 5000}
+    ),
     Reason.LOCAL_SESSION: plan(WRITE, settings={"local_sessions": True, "local_sessions_upgrading": True}),
     Reason.CONNECTING: plan(abandon(Move.UNCONFIRMED)),
     Reason.MOVED: plan(abandon(Move.REPORTED)),

@@ -38,7 +38,7 @@ class HandoverDriver:
         self._sync_limit_s = 2 * self._half_tick_s * context.config.sync_limit_ticks
         self._query_s = 0.0
         self._queried_at = 0.0
-        self._leaves = False
+        self._closes_connections = False
         self.quorum_rtt_s = 0.0
         """Extra time allowed for followers' replies, when slow links are the reason for the handover."""
         self._in_progress = False
@@ -60,7 +60,7 @@ class HandoverDriver:
             return Reason.TREE_REPLACED
         if not self.has_successor:
             return Reason.DEPOSED if self._service.machine.allowed_to_commit else Reason.MEMBERSHIP
-        return Reason.LEAVING if self._leaves else self._queried_at
+        return Reason.LEAVING if self._closes_connections else self._queried_at
 
     @property
     def _timeout_s(self) -> float:
@@ -83,16 +83,21 @@ class HandoverDriver:
         self._context.members.succession.designate(self._successor)
         raise RoleEnded(f"peer {self._successor} has taken over leadership")
 
-    async def hand_over(self, to: int | None, *, leaves: bool, queried: bool = False) -> int:
-        """See ``Leadership.hand_over``. With ``queried``, the caller has just called ``query_followers``."""
+    async def hand_over(self, to: int | None, *, leaves: bool, degraded: bool = False) -> int:
+        """See ``Leadership.hand_over``.
+
+        ``degraded`` means that ``LeaderMonitor`` has queried the followers, and found that only this leader is
+        degraded. Its client connections are then closed, so that its clients move to healthy servers.
+        """
         await trio.lowlevel.checkpoint()
         if to == self._context.config.my_id:
             return to
         if self._in_progress:
             raise NotHandedOver("a leadership handover is already in progress")
         self._in_progress = True
+        self._closes_connections = leaves or degraded
         try:
-            if not queried:
+            if not degraded:
                 await self.query_followers(lambda: self._plan(to, leaves=leaves).successor() is not None)
             return await self._hand_over(to, leaves=leaves)
         finally:
@@ -109,7 +114,7 @@ class HandoverDriver:
             # Wait until everything is committed and in the successor's log.
             if not await self._wait_until(lambda: handover.complete(successor, self._service.last_proposed), successor):
                 raise NotHandedOver(f"peer {successor} did not catch up in time; an election follows")
-            self._successor, self._leaves = successor, leaves
+            self._successor = successor
             await self._announce(successor)
         finally:
             self._resigned.set()

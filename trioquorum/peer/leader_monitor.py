@@ -88,7 +88,7 @@ class LeaderMonitor:
             if isinstance(verdict, int):
                 self._explain_handover(trouble, verdict)
                 with suppress(NotHandedOver):
-                    await self._driver.hand_over(verdict, leaves=trouble is Trouble.HUNG_LOG, queried=True)
+                    await self._driver.hand_over(verdict, leaves=trouble is Trouble.HUNG_LOG, degraded=True)
         finally:
             self._driver.quorum_rtt_s = 0.0
             self._schedule.postpone(self._ticks, trouble)

@@ -25,7 +25,7 @@ def find_obstacle(service: Service, client: ClientState) -> Reason | None:
     # A lock holder has sent no renewal if it has just acquired its lock, or if its own writes keep extending its lease.
     may_hold_lock = client.renews_lease or client.session in service.tree.ephemerals
     if not has_time_to_wait(client.timeout_ms, service.options.tick_time_ms, may_hold_lock=may_hold_lock):
-        return Reason.DEADLINE
+        return Reason.SHORT_SESSION
     is_overtaken, has_unfinished_reply = False, client.slicing
     if client.started:
         overtaken = service.overtaken.get(client)
