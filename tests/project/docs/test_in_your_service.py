@@ -1,6 +1,5 @@
 """The manual's programs for frameworks and for an embedded cluster run as shown, under the real frameworks."""
 
-import json
 import os
 import re
 import signal
@@ -10,13 +9,12 @@ from concurrent.futures import ThreadPoolExecutor  # concurrent HTTP requests
 from contextlib import ExitStack, suppress
 from itertools import groupby
 from textwrap import dedent
-from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
 from tests.kit.launcher import free_ports, wait_until
 from tests.project.docs.pages import blocks, read, steps
-from tests.project.docs.user import assert_shown
+from tests.project.docs.user import assert_shown, fetch
 from trioquorum.client.blocking import Client, Election, Lock
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -56,13 +54,6 @@ def operator(zookeeper):
     with Client(zookeeper.hosts) as client:
         client.create("/settings/limit", b"old", parents=True)
         yield client
-
-
-def fetch(port, path, method="GET"):
-    request = Request(f"http://127.0.0.1:{port}{path}", method=method)
-    with suppress(ConnectionError, OSError), build_opener(ProxyHandler({})).open(request, timeout=30) as response:
-        return json.load(response)
-    return None
 
 
 def check_settings_and_locks(port, operator):
@@ -172,7 +163,7 @@ def test_embedded_cluster(start, tmp_path):
     wait_until("one leads", lambda: "\n" in output.read_text(), WITHIN_S)
     assert_shown(output.read_text().splitlines()[0], steps(blocks(CLUSTER, "console")[0])[-1][1])
     assert [each.poll() for each in instances] == [None] * 3
-    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/docs/cluster-deployment.md"), re.DOTALL)[1])
+    probe = dedent(re.search(r"- \|\n(.*?)\n +env:", read("ops/container/embedded/app.yaml"), re.DOTALL)[1])
 
     def is_ready():
         return start("-c", probe, folder=tmp_path / "0").wait(WITHIN_S) == 0

@@ -1,12 +1,14 @@
 """Follows a page of the manual as its reader would: saves the programs, types the commands, and compares the output."""
 
+import json
 import os
 import re
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
 from tests.project.docs.pages import file_name, normalize, steps
 
@@ -37,6 +39,14 @@ def expect(process, shown):
     output = read_lines(process, shown)
     assert_shown(output, shown)
     return output
+
+
+def fetch(port, path, method="GET"):
+    """Return the JSON response of a local web service, or None if the request fails."""
+    request = Request(f"http://127.0.0.1:{port}{path}", method=method)
+    with suppress(ConnectionError, OSError), build_opener(ProxyHandler({})).open(request, timeout=30) as response:
+        return json.load(response)
+    return None
 
 
 class User:
