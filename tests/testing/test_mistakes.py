@@ -65,6 +65,8 @@ async def test_isolated_leader_is_replaced_and_start_restarts_only_stopped_peers
     ("call", "advice"),
     [
         (lambda it: it.partition(1), r"partition\(\[1\]\)"),
+        (lambda it: it.partition("peer1"), r"partition\(\[1\]\)"),
+        (lambda it: it.partition(["peer1"]), "choose from 1, 2, 3"),
         (lambda it: it.partition([[1], [2]]), "each group as an argument"),
         (lambda it: it.partition([7]), "choose from 1, 2, 3"),
         (lambda it: it.crash(0), "choose from 1, 2, 3"),
@@ -81,6 +83,13 @@ async def test_both_kinds_refuse_a_wrong_call_alike(call, advice):
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         with pytest.raises((TypeError, ValueError, AttributeError), match=advice):
             await call(ensemble)
+
+
+@pytest.mark.parametrize("name", ["start", "stop", "power_off", "crash", "wait_down", "wait_serving", "client"])
+async def test_ensemble_refuses_a_node_name_in_place_of_an_id(name):
+    async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
+        with pytest.raises(ValueError, match="choose from 1, 2, 3"):
+            await getattr(ensemble, name)("peer1")
 
 
 async def enter(*arguments, **options):

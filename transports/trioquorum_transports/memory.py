@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import re
 from collections import deque
 from collections.abc import Callable, Iterable
 from random import Random
@@ -24,11 +25,20 @@ __all__ = ["BACKLOG", "MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTr
 
 BACKLOG: Final = 128  # links waiting to be accepted; further connection attempts block
 
+_NOT_A_HOST_NAME: Final = re.compile(r"\d*|.*[/,].*|[^:]*:\d+")
+"""Matches an empty string, a server id, a URL, a comma-separated list and ``host:port``."""
+
+_NODE_ADVICE: Final = "pass the name of one node, such as 'peer1' for the ensemble's server 1"
+
 
 class MemoryNetwork:
     """A simulated network: listeners, links between nodes, and injected faults. Deterministic; tied to one Trio run.
 
     A fault applies to a pair of nodes. It takes effect immediately, on their existing and future links.
+
+    Nodes are named by strings, and the servers of an ensemble are ``"peer1"``, ``"peer2"`` and so on. A fault may name
+    a node that starts later. A value that cannot be a node's name, such as a server id or an address, raises
+    ``TypeError`` or ``ValueError``.
 
     To observe the traffic, set the attribute ``tap`` to a function before any link is opened. It is called with every
     frame as the frame is sent, and must not block. If it raises, the sender gets the exception and the frame is not
@@ -38,6 +48,7 @@ class MemoryNetwork:
     def __init__(self) -> None:
         self.tap: Tap | None = None
         self._dialled = 0
+        self._nodes: set[str] = set()
         self._new_sleeper: Callable[[], Sleeper] = ScopedSleeper
         self._listeners: dict[tuple[str, int], MemoryListener] = {}
         self._paths: dict[tuple[str, str], Path] = {}
@@ -60,6 +71,7 @@ class MemoryNetwork:
         Raises:
             ValueError: jitter without ``random``.
         """
+        self._check_nodes(a, b)
         if jitter_s and random is None:
             raise ValueError("jitter requires a random number generator")
         for path in (self._path(a, b), self._path(b, a)):
@@ -67,6 +79,7 @@ class MemoryNetwork:
 
     def delay_one_way(self, a: str, b: str, delay_s: float) -> None:
         """Set the latency from ``a`` to ``b`` only."""
+        self._check_nodes(a, b)
         self._path(a, b).delay_s = delay_s
 
     def bandwidth(self, a: str, b: str, bytes_per_s: float | None) -> None:
@@ -76,6 +89,7 @@ class MemoryNetwork:
         after another. Changing the limit affects only frames that are sent later. Removing the limit also releases the
         frames that are still queued.
         """
+        self._check_nodes(a, b)
         for path in (self._path(a, b), self._path(b, a)):
             path.bytes_per_s = math.inf if bytes_per_s is None else bytes_per_s
         if bytes_per_s is None:
@@ -102,6 +116,7 @@ class MemoryNetwork:
         The argument ``seam`` chooses the exact byte at which a link to one of the ``stream_ports`` breaks. It is a
         function that receives each frame (message), and returns the offset at which to cut it, or 0 to leave it whole.
         """
+        self._check_nodes(a, b)
         for path in (self._path(a, b), self._path(b, a)):
             path.break_rate, path.breaks, path.stream_ports = rate, random, frozenset(stream_ports)
             path.seam = seam
@@ -121,16 +136,22 @@ class MemoryNetwork:
 
         Frames that already arrived stay readable. Connection attempts between the two nodes hang in both directions.
         """
+        self._check_nodes(a, b)
         for wire in self._between(a, b):
             wire.deliver_due()
         self._path(a, b).cut = True
 
     def connected(self, a: str, b: str) -> bool:
         """Return whether both directions between ``a`` and ``b`` are intact."""
+        self._check_nodes(a, b)
         return not (self._path(a, b).cut or self._path(b, a).cut)
 
     def heal(self, a: str, b: str) -> None:
         """Heal the partition between ``a`` and ``b``. Held frames arrive in order, unless their link broke."""
+        self._check_nodes(a, b)
+        self._heal(a, b)
+
+    def _heal(self, a: str, b: str) -> None:
         self._path(a, b).cut = self._path(b, a).cut = False
         for wire in self._between(a, b):
             wire.wake()
@@ -139,18 +160,20 @@ class MemoryNetwork:
     def heal_all(self) -> None:
         """Heal every partition. Latencies are unchanged."""
         for a, b in list(self._paths):
-            self.heal(a, b)
+            self._heal(a, b)
 
     def stall_links(self, a: str, b: str) -> None:
         """Make all existing links between ``a`` and ``b`` accept frames but never deliver them. New links work.
 
         This models TCP's retransmission backoff after a long partition.
         """
+        self._check_nodes(a, b)
         for wire in self._between(a, b):
             wire.stall()
 
     def break_links(self, a: str, b: str) -> None:
         """Reset every link between ``a`` and ``b`` at both ends. Frames in flight are lost."""
+        self._check_nodes(a, b)
         for wire in self._between(a, b):
             wire.reset("the link broke")
 
@@ -159,12 +182,26 @@ class MemoryNetwork:
 
         The remote end of a stalled link does not notice.
         """
+        self._check_nodes(node)
         for (host, _), listener in list(self._listeners.items()):
             if host == node:
                 listener.close()
         for wire in list(self._wires):
             if node in wire.nodes and not wire.stalled:
                 wire.reset(f"{node} went down")
+
+    def _check_nodes(self, *nodes: object, are_new: bool = False) -> None:
+        """Refuse a value that cannot be a node, because a test would silently run without its fault.
+
+        Any string can name a node that a transport or listener creates (``are_new``), and is valid from then on.
+        """
+        for node in nodes:
+            if not isinstance(node, str):
+                raise TypeError(f"{node!r} is not a node's name; {_NODE_ADVICE}")
+            if are_new:
+                self._nodes.add(node)
+            elif node not in self._nodes and _NOT_A_HOST_NAME.fullmatch(node):
+                raise ValueError(f"{node!r} is not a node's name; {_NODE_ADVICE}")
 
     def _between(self, a: str, b: str) -> list[Wire]:
         return [wire for wire in self._wires if wire.connects(a, b)]
@@ -178,6 +215,7 @@ class MemoryNetwork:
         Raises:
             OSError: the address is in use.
         """
+        self._check_nodes(address.host, are_new=True)
         name = (address.host, address.port)
         if name in self._listeners:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), str(address))
@@ -194,6 +232,7 @@ class MemoryNetwork:
         Raises:
             ConnectFailed: there is no such listener.
         """
+        self._check_nodes(node, are_new=True)
         there, back = self._path(node, address.host), self._path(address.host, node)
         await trio.sleep(there.latency_s() + back.latency_s())
         while True:
@@ -397,6 +436,7 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork | None = None, node: str = "local") -> None:
         self._network = _PROCESS_NETWORK if network is None else network
+        self._network._check_nodes(node, are_new=True)
         self._node = node
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> MemoryListener:

@@ -48,7 +48,7 @@ def check_groups(groups: Iterable[Iterable[int]], known: Collection[int]) -> lis
     """
     sides = []
     for group in groups:
-        if not isinstance(group, Iterable):
+        if isinstance(group, str) or not isinstance(group, Iterable):
             raise TypeError(f"a group is a list of ids, not {group!r}; call partition([1]) or partition([1], [2, 3])")
         sides.append(list(group))
         if any(isinstance(each, list | tuple | set) for each in sides[-1]):

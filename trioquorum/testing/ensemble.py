@@ -148,6 +148,7 @@ class MemoryEnsemble:
 
     async def wait_down(self, *ids: int) -> None:
         """Wait until the tasks of these stopped or crashed peers have finished."""
+        check_ids(ids, self.peers)
         for peer in ids:
             await self.peers[peer].life.ended.wait()
         self._changed.unpark_all()
