@@ -82,6 +82,41 @@ def lock(
     TRIOQUORUM_FENCING_TOKEN. The exit code is the command's own, 75 if the lock was not acquired, or 76 if it was lost.
 
     Use --timeout to limit the wait for the lock. Unlike in flock, --wait limits only the wait for a connection.
+
+    A new value of --once-per applies only after the current period. To end that period now, delete the znode
+    PATH/once-per/lease_holder. Any client that may connect can do so, because the znodes that `lock` creates have an
+    open ACL, even below a protected parent.
+
+    Signals: Keys and the signals TERM, INT, HUP, QUIT, USR1, USR2, WINCH and TSTP reach the command as if it ran alone.
+    Send any other signal to the command itself. A job that stays suspended loses its lock.
+
+    Ending the command: If the lock is about to be lost, the command and all its descendants get SIGTERM. SIGKILL
+    follows after a fifth of the session timeout (6 seconds by default). Processes that outlive the command also get a
+    fifth of the session timeout to finish, or one second if a signal killed the command. They are then ended likewise,
+    with a message.
+
+    If a process survives SIGKILL for five seconds, trioquorum names it and keeps the lock while it waits. The wait
+    lasts until that process ends, or until you send SIGTERM to trioquorum. Another user's process in another session
+    counts as a daemon, and is left running after one session timeout.
+
+    Processes that can outlive the lock: A process in another session, such as a daemon or a background job below
+    `su -c`, stays if the command ended by itself and not after a signal to stop. `setsid` as the command itself returns
+    at once, unless it has the option --wait. A process also stays if trioquorum may not signal it, as below `sudo`.
+    Without Linux's /proc, so does any process that leaves the process group, as `timeout` and `su` do.
+
+    A watchdog process kills the command in time, so the command can outlive the lock if you kill or stop both
+    trioquorum and its watchdog. On a suspended machine, the command can run for half a second after the resume.
+
+    Terminals: The command runs in its own process group, and only one group can use the terminal at a time. A calling
+    program that reads the terminal meanwhile, such as `make -j`, is suspended until you type `fg`. The command keeps
+    its lock, unless it needs the terminal before that. To avoid this, redirect its input from /dev/null.
+
+    In a pipeline, or if the calling script runs as another user, the command gets the terminal only when it reads from
+    it. A program such as Ansible may therefore skip its prompts. Once the command has the terminal, Ctrl-C does not
+    reach a calling script that trioquorum may not signal.
+
+    Ctrl-C counts as a signal to stop even if the command continues, as an interactive shell does. The command's daemons
+    are then ended when it exits.
     """
     if not CAN_EXEC:
         exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
