@@ -37,7 +37,7 @@ MODULES: Final = (
     "trioquorum/net/framing.py",
     "trioquorum/invariants.py",
     "trioquorum/metrics/collector.py",
-    "trioquorum/peer/frame_queue.py",
+    "trioquorum/peer/links/frame_queue.py",
     "trioquorum/pipeline/barriers.py",
     "trioquorum/pipeline/connection_state.py",
     "trioquorum/pipeline/learner_effects.py",

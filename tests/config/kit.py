@@ -1,7 +1,7 @@
 """Helpers of the configuration tests: sample files, and the membership of a server that starts on them."""
 
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
-from trioquorum.peer.members import Members
+from trioquorum.peer.membership.members import Members
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.zab.reconfig import parse_config

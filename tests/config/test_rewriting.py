@@ -129,7 +129,7 @@ async def test_interrupted_rewrite_leaves_the_proposal_in_force(failing, tmp_pat
 
 @pytest.mark.realtime
 async def test_unwritable_files_are_reported_once_and_written_later(tmp_path, monkeypatch):
-    monkeypatch.setattr("trioquorum.peer.dynamic_file.RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr("trioquorum.peer.membership.dynamic_file.RETRY_INTERVAL_S", 0.01)
     file = write_files(tmp_path, f"{ME}\n{OTHERS}")
     (tmp_path / "zoo.cfg.bak").mkdir()
     members, events = await restart(file)

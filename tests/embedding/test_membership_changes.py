@@ -10,7 +10,7 @@ from trioquorum.embedding.directory import MEMBER_FILE
 from trioquorum.embedding.membership import NoReport, Report, Roster, plan_resize
 from trioquorum.errors import ConfigError, DiskFull
 from trioquorum.events import ClusterClientOnly, ClusterFounded
-from trioquorum.peer.leader_discovery import LeaderDiscovery
+from trioquorum.peer.leader.discovery import LeaderDiscovery
 from trioquorum.storage.memory_disk import MemoryDisk
 
 pytestmark = pytest.mark.long

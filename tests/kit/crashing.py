@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from trioquorum import cli
-from trioquorum.peer import context
+from trioquorum.peer import environment
 from trioquorum.storage import disk as disk_module
 from trioquorum.storage.async_log_file import NowaitFile, write
 from trioquorum.storage.database import Database
@@ -171,7 +171,7 @@ def main() -> None:
     """Run the command line with disks that have crash points."""
     _orders.path = Path(sys.argv.pop(1))
     replaced: tuple[tuple[Any, str, Any], ...] = (
-        (context, "RealDisk", CrashingDisk),
+        (environment, "RealDisk", CrashingDisk),
         (disk_module, "NowaitFile", _CrashingNowaitFile),
         (disk_module, "_RealAppendFile", _CrashingAppendFile),
         (disk_module, "_StreamFile", _CrashingStream),

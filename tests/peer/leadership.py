@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from trioquorum.config import Settings
-from trioquorum.peer.context import Surroundings
+from trioquorum.peer.environment import Surroundings
 from trioquorum.peer.leadership import Leadership
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import MemoryEnsemble, open_ensemble

@@ -19,9 +19,9 @@ from trioquorum.errors import Code
 from trioquorum.events import Event, LearnerSyncing
 from trioquorum.limits import Limits
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.following import Following
-from trioquorum.peer.frame_queue import FrameQueue
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.learner.following import Following
+from trioquorum.peer.links.frame_queue import FrameQueue
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.transport import Link
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_frames

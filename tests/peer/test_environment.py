@@ -10,7 +10,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.limits import Limits
-from trioquorum.peer.context import Surroundings, fit_to_memory, open_disks
+from trioquorum.peer.environment import Surroundings, fit_to_memory, open_disks
 from trioquorum.process.memory import MemoryUsage
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.storage.layout import find_layout

@@ -30,9 +30,9 @@ from trioquorum.events import (
     VotersUnreached,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import PROBE_INTERVAL_TICKS, ElectionDriver
-from trioquorum.peer.history_transfer import CONNECT_TIMEOUT_S
+from trioquorum.peer.election.driver import PROBE_INTERVAL_TICKS, ElectionDriver
 from trioquorum.peer.leadership import Leadership
+from trioquorum.peer.learner.history_transfer import CONNECT_TIMEOUT_S
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.network import dial_over, node_name as node

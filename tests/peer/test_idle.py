@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from trioquorum.config import Settings
-from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.testing import open_ensemble
 from trioquorum.tree.sessions import SessionTracker
 from trioquorum_transports.memory import MemoryNetwork

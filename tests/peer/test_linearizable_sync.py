@@ -11,7 +11,7 @@ from tests.kit.samples import sample
 from tests.peer.leadership import deposable
 from trioquorum.config import Settings
 from trioquorum.errors import RequestFailed
-from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.peer import PerfectOracle
 from trioquorum.wire.client import session_password

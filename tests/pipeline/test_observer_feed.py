@@ -11,7 +11,7 @@ from trioquorum.config import Settings
 from trioquorum.events import Events
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
-from trioquorum.peer.learner_sync import plan_history
+from trioquorum.peer.learner_master.sync import plan_history
 from trioquorum.pipeline.observer_feed import RetainedCommits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.kit.samples import sample
-from trioquorum.peer.members import Members
+from trioquorum.peer.membership.members import Members
 from trioquorum.simulator.faults import disks
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import simulate

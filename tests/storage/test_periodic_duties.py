@@ -13,7 +13,7 @@ from trioquorum import cluster
 from trioquorum.config import standalone
 from trioquorum.events import DamageRepaired, DatabaseLoaded, SnapshotTaken
 from trioquorum.limits import Limits
-from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
+from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_writer import DiskSpaceMonitor
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid

@@ -12,8 +12,8 @@ from tests.storage.kit import LOGS, Heard, content, create, creates, directory_w
 from trioquorum.config import ServerConfig, standalone
 from trioquorum.events import FilesPurged, SnapshotFailed, SnapshotTaken
 from trioquorum.limits import Limits
-from trioquorum.peer import snapshot_scheduler
-from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
+from trioquorum.peer.upkeep import snapshot_scheduler
+from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_format import HEADER, encode_records
 from trioquorum.storage.log_writer import DiskSpaceMonitor
 from trioquorum.storage.memory_disk import MemoryDisk

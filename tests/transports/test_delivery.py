@@ -12,7 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from tests.kit.tls_sessions import sessions
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.peer.tls_link import TlsLink
+from trioquorum.peer.links.tls_link import TlsLink
 from trioquorum.server.tls.handshake import tls_handshake
 from trioquorum.transport import Address, Link, PolledLink, Transport, deliver
 from trioquorum_transports.framed_socket import FRAMES_PER_ROUND

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.zab.kit import config, member, zx
-from trioquorum.zab.handshake import Handover
+from trioquorum.zab.handover import Handover
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.quorum import QuorumConfig
 

@@ -27,7 +27,7 @@ from trioquorum_transports.tcp import dial, listening_sockets
 from trioquorum_transports.websocket_reader import Reader, Refused, Stream, WatchedStream, spawn
 
 if TYPE_CHECKING:
-    from trioquorum.peer.tls import PeerTls
+    from trioquorum.peer.links.tls import PeerTls
 
 RESOURCE: Final = "/trioquorum"
 """The HTTP path of the WebSocket endpoint."""

@@ -16,7 +16,7 @@ from trioquorum.admin.http import Head
 from trioquorum.admin.responses import CommandFailed
 from trioquorum.admin.signature import SASL_HEADER, verify
 from trioquorum.config import ServerConfig
-from trioquorum.peer.context import Surroundings
+from trioquorum.peer.environment import Surroundings
 from trioquorum.pipeline.auth import IDENTITIES_MAX, Authentication, AuthRefused
 from trioquorum.server.stream_clients import remote_ip
 from trioquorum.tree.acl import SUPER, AclList, Identity, allowed

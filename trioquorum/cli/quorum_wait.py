@@ -13,7 +13,7 @@ from trioquorum.events import Event, LinkDown, LinkUp, StateChanged
 from trioquorum.process.log import log_line
 
 if TYPE_CHECKING:
-    from trioquorum.peer.members import Members
+    from trioquorum.peer.membership.members import Members
 
 FIRST_REPORT_S: Final = 3.0
 """The delay before the first report, which keeps an ordinary election quiet."""

@@ -217,7 +217,7 @@ def _warn_unauthenticated_peers(config: ServerConfig) -> Iterator[str]:
     """Warn about unauthenticated peer ports: any process that reaches them can claim a listed id.
 
     A port on loopback is exempt only if nothing suggests a proxy in front of it: its scheme is TCP, and no link option
-    is given. With ``[peer_tls]`` or ``[peer_sasl]``, ``peer/security.py`` refuses these ports instead.
+    is given. With ``[peer_tls]`` or ``[peer_sasl]``, ``peer/links/security.py`` refuses these ports instead.
     """
     if config.peer_tls is not None or config.peer_sasl is not None:
         return

@@ -18,7 +18,7 @@ from trioquorum.embedding.relay import ByteChannel, relay
 from trioquorum.embedding.status import ClusterStatus
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.metrics.refusals import LINE_PREFIX, ActiveRefusal
-from trioquorum.peer.election_links import strip_port
+from trioquorum.peer.links.listening import strip_port
 from trioquorum.server.four_letter import NOT_SERVING
 from trioquorum.transport import Address, Link, Listener, Transports
 

@@ -47,10 +47,10 @@ from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import ClusterClientOnly, ClusterFounded, ClusterWaiting, Event, Events, LogRateLimiter
 from trioquorum.metrics.refusals import ActiveRefusals
 from trioquorum.net.ip_addresses import is_ip
-from trioquorum.peer.context import Surroundings, open_disks
-from trioquorum.peer.election_links import is_unresolved
+from trioquorum.peer.environment import Surroundings, open_disks
 from trioquorum.peer.leadership import Leadership
-from trioquorum.peer.members import Members
+from trioquorum.peer.links.listening import is_unresolved
+from trioquorum.peer.membership.members import Members
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage.disk_interface import Disk
 from trioquorum.transport import LOOPBACK, Address

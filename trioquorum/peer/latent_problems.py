@@ -12,8 +12,8 @@ import trio
 
 from trioquorum.events import PortBlocked
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.election_links import listen
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.links.listening import listen
 from trioquorum.server.client_ports import ClientPorts
 from trioquorum.zab.second_leader import TWO_LEADERS
 

@@ -11,9 +11,9 @@ import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.events import Events
-from trioquorum.peer.context import Surroundings, peer_dialects, peer_transports
-from trioquorum.peer.election_links import ElectionMesh
-from trioquorum.peer.members import Members
+from trioquorum.peer.election.mesh import ElectionMesh
+from trioquorum.peer.environment import Surroundings, peer_dialects, peer_transports
+from trioquorum.peer.membership.members import Members
 from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
 from trioquorum.wire.election import Connectivity, Notification, PeerState

@@ -1,7 +1,7 @@
 """The client ports of a peer (ZooKeeper's ``ServerCnxnFactory``): they outlive its roles.
 
 ``ClientPorts.run`` starts one port for each address: ``server/listener.py`` for sockets, ``server/stream_clients.py``
-for other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/client_gate.py`` decides
+for other transports, and ``server/io_workers/`` if I/O workers are configured. ``peer/clients/gate.py`` decides
 which service is attached to them. A reconfiguration can change the addresses at run time.
 """
 

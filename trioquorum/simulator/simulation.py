@@ -41,7 +41,7 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.limits import Limits, Throttles
-from trioquorum.peer.following import UNANSWERED_PROBE
+from trioquorum.peer.learner.following import UNANSWERED_PROBE
 from trioquorum.simulator import gray_failures, lasting_faults, pressure, protocol_probes, quiescent_checks, rollbacks
 from trioquorum.simulator.checkers import check_history, liveness, replies, sessions, trees
 from trioquorum.simulator.checkers.parking import ParkingChecker

@@ -9,8 +9,9 @@ the epoch current.
 others may already know to be committed. What the operator wrote is never rewritten; of it and the stored one the higher
 version counts. ``zab/membership.py`` decides how the two configurations change.
 
-``peer/leading.py`` and ``peer/following.py`` set the epochs, ``peer/members.py`` the configurations. Every method that
-changes something returns when it is durable, and nothing may be sent to other peers before:
+``peer/leader/leading.py`` and ``peer/learner/following.py`` set the epochs, ``peer/membership/members.py`` the
+configurations. Every method that changes something returns when it is durable, and nothing may be sent to other peers
+before:
 
 - acceptedEpoch is written before ACKEPOCH leaves. A peer that forgot it could help two leaders into the same epoch;
 - currentEpoch is written after the history is flushed, and before NEWLEADER is acknowledged. Written earlier, it would

@@ -1,7 +1,8 @@
 """Reads a running server's snapshots and logs at a limited rate, to find damage before a restart does.
 
 Damage that is found now is cheap to repair, even on a standalone server: the tree in memory is intact, so a new
-snapshot replaces the damaged files (``Database.replace_damaged``). ``peer/snapshot_scheduler.py`` starts each pass.
+snapshot replaces the damaged files (``Database.replace_damaged``). ``peer/upkeep/snapshot_scheduler.py`` starts each
+pass.
 
 The server keeps working meanwhile. A file that a purge removes is not damage, the open log is read only as far as it is
 durable, and a failure counts only if a second read confirms it.

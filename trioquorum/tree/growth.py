@@ -1,4 +1,4 @@
-"""The check that lets a leader refuse writes that grow the tree; ``peer/memory_monitor.py`` decides when."""
+"""The check that lets a leader refuse writes that grow the tree; ``peer/upkeep/memory_monitor.py`` decides when."""
 
 import math
 import sys

@@ -1,8 +1,8 @@
 """The order in which an elected leader becomes established (quorum-protocol §7.1–§7.3; ZooKeeper: Leader). Pure.
 
 ``STEPS`` interleaves the three quorums of ``zab/handshake.py`` with the leader's disk writes and with what it may send
-to learners. ``peer/leading.py`` performs the steps one at a time, and the model checker performs the same sequence.
-``zab/learner_handshake.py`` tracks each learner's progress through them.
+to learners. ``peer/leader/leading.py`` performs the steps one at a time, and the model checker performs the same
+sequence. ``zab/learner_handshake.py`` tracks each learner's progress through them.
 """
 
 from enum import Enum, auto

@@ -1,7 +1,7 @@
 """The receiving side of a history transfer between two voters without a leader (quorum-protocol §5.3).
 
-The receiver runs an ordinary ``Learner`` against the source, up to the ACK of NEWLEADER. ``peer/history_transfer.py``
-executes the effects, and explains why a transfer is safe.
+The receiver runs an ordinary ``Learner`` against the source, up to the ACK of NEWLEADER.
+``peer/learner/history_transfer.py`` executes the effects, and explains why a transfer is safe.
 """
 
 from collections.abc import Sequence

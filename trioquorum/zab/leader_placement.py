@@ -6,7 +6,7 @@ without that comparison would be simpler, but across continents or on one overlo
 better, and leadership would rotate forever.
 
 ``QuerySchedule`` says when a trouble has lasted long enough for a query, and ``decide`` judges the replies.
-``peer/leader_monitor.py`` collects the evidence for both, and acts on the verdict.
+``peer/leader/monitor.py`` collects the evidence for both, and acts on the verdict.
 
 A peer's *delay* is the sum of its round-trip time to a quorum, the length of its process pauses, and its fsync time. A
 single pause does not predict another, so stalls count against a leader only when they recur (``Stalls``). Against a

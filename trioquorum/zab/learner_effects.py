@@ -1,8 +1,8 @@
 """The phases and effects of the learner state machine in ``zab/learner.py`` (quorum-protocol §11–§13).
 
 ``TRANSITIONS`` defines which packet is legal in which phase, and the next phase. The effects are the actions that the
-machine requests from ``peer/following.py``. They are in a separate module because the machine is compiled, and frozen
-structs cannot be.
+machine requests from ``peer/learner/following.py``. They are in a separate module because the machine is compiled, and
+frozen structs cannot be.
 """
 
 from collections.abc import Mapping

@@ -2,8 +2,8 @@
 
     FOLLOWERINFO → LEADERINFO → ACKEPOCH → history → NEWLEADER → ACK → UPTODATE
 
-``peer/learner_master.py`` moves the packets, and waits for the leader's steps (``zab/establishment.py``) between them.
-``zab/learner.py`` is the other side.
+``peer/learner_master/handler.py`` moves the packets, and waits for the leader's steps (``zab/establishment.py``)
+between them. ``zab/learner.py`` is the other side.
 """
 
 from collections.abc import Mapping, Sequence

@@ -6,7 +6,7 @@ too, but only to request a call-back, which tells the other peer that it is up.
 A link can be dead although both ends consider it open: after a partition, TCP's retransmission backoff lasts about as
 long again, and the socket accepts writes meanwhile. Only the silence of the other end reveals that.
 
-``peer/election_links.py`` calls ``classify_inbound`` for every inbound connection, and ``is_dead`` whenever it resends
+``peer/election/mesh.py`` calls ``classify_inbound`` for every inbound connection, and ``is_dead`` whenever it resends
 a vote. Both ends must keep the same link. If each kept the one it dialled, or the newest, simultaneous dials would make
 them close each other's links repeatedly.
 """

@@ -15,7 +15,7 @@ effect after the session's newer requests. So a server must know of every *move*
 Logging moves as transactions would be simpler, but a reconnect would then wait for the disks, and a slow disk would
 cost lock holders their leases.
 
-This module is pure. ``peer/parked_clients.py`` and ``peer/reconnects.py`` act on its decisions.
+This module is pure. ``peer/clients/parked.py`` and ``peer/learner_master/reconnects.py`` act on its decisions.
 """
 
 import math

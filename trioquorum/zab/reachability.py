@@ -12,7 +12,7 @@ voter that got no result begins another round, so that nothing counts that was t
 The peer with a quorum may have a shorter history than others, and must not lead with it. It names the peer with the
 best history as its partner; that one names it in return, if it has no quorum itself, and both end their round:
 ``SendHistory`` and ``FetchHistory``. When the copy is on disk with its epoch, both look again
-(``peer/history_transfer.py``). While any voter is one of ZooKeeper's, or of a version that does not report its
+(``peer/learner/history_transfer.py``). While any voter is one of ZooKeeper's, or of a version that does not report its
 connectivity, strict mode is disabled.
 """
 

@@ -8,7 +8,7 @@ functions, in the order in which they are needed:
 ``parse_config``       parses the text from a file, a client or a packet             all below, and the config
 ``next_config``        turns a client's request into the next configuration          ``pipeline/leader.py``
 ``designated_leader``  chooses the leader of the committed configuration             ``zab/leader.py``
-``outcome``            decides whether a peer's role ends, and its next leader       ``peer/members.py``
+``outcome``            decides whether a peer's role ends, and its next leader       ``peer/membership/members.py``
 =====================  ============================================================  ========================
 
 ``zab/leader.py`` counts quorums during the change, and ``storage/epochs.py`` persists its state.

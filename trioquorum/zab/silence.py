@@ -5,8 +5,8 @@ simpler, but silence alone proves nothing: the follower itself may be paused or 
 transit. So when a heartbeat is overdue, the follower probes all voters over the election links. It leaves once a quorum
 has answered, and the leader has then stayed silent on both links for a further wait.
 
-``peer/following.py`` calls ``SilenceDetector.check``, and ``peer/electing.py`` reports each notification. Leaving is
-always safe for the data. The hazards are needless elections and expired sessions:
+``peer/learner/following.py`` calls ``SilenceDetector.check``, and ``peer/election/driver.py`` reports each
+notification. Leaving is always safe for the data. The hazards are needless elections and expired sessions:
 
 - A pause of the follower is held against the leader: each check counts at most one step, however late it is.
 - After a network outage the leader's link recovers last, because TCP doubles its retransmission timeout: the wait grows

@@ -11,10 +11,10 @@ SNAP   the position is unknown, or another ``SnapshotReason`` applies: send the 
 The newest transactions are in memory, in the committed log; older ones are read from the log on disk if that is cheaper
 than a snapshot.
 
-``peer/learner_sync.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous step,
-because writes continue meanwhile. The driver first reads the log on disk if ``should_read_log`` says so, which may be
-slow. Then, without yielding, it takes a fresh view, plans, and registers the learner for all later transactions. If it
-yielded, a transaction committed in between would be neither planned nor forwarded, leaving an undetected gap.
+``peer/learner_master/sync.py`` calls this for the leader and for observer masters. ``plan_sync`` is one synchronous
+step, because writes continue meanwhile. The driver first reads the log on disk if ``should_read_log`` says so, which
+may be slow. Then, without yielding, it takes a fresh view, plans, and registers the learner for all later transactions.
+If it yielded, a transaction committed in between would be neither planned nor forwarded, leaving an undetected gap.
 Transactions committed since the disk read are in the fresh view's committed log; if the two do not overlap, the plan is
 SNAP.
 """

@@ -10,7 +10,7 @@ import trio
 from trioquorum.config.settings import Settings
 from trioquorum.errors import LinkClosed
 from trioquorum.events import Established, PhaseChanged
-from trioquorum.peer.client_gate import CONNECTION_GRACE_S
+from trioquorum.peer.clients.gate import CONNECTION_GRACE_S
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import node_name as node
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk

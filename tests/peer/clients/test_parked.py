@@ -12,7 +12,7 @@ from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code, RoleEnded
 from trioquorum.events import Audited, ConnectionsKept, SessionClosed, StateChanged
 from trioquorum.limits import Limits, Throttles
-from trioquorum.peer import parked_clients
+from trioquorum.peer.clients import parked
 from trioquorum.pipeline.parked_service import ParkedService
 from trioquorum.pipeline.service import Service
 from trioquorum.storage.database import Database
@@ -70,7 +70,7 @@ async def test_counters_report_a_resubmitted_write_once(autojump_clock):
 
 
 async def test_handover_resumes_the_connections_of_every_server_in_batches(autojump_clock, monkeypatch):
-    monkeypatch.setattr(parked_clients, "RESUME_BATCH", 2)
+    monkeypatch.setattr(parked, "RESUME_BATCH", 2)
     async with open_stage(observers=1) as it:
         clients = [await it.connect(peer) for peer in [*it.ensemble.peers] * 5]
         for xid in (1, 2):

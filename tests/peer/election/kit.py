@@ -12,8 +12,8 @@ from tests.zab.election_world import members
 from trioquorum.errors import ConnectFailed
 from trioquorum.events import Event, Events, LinkDown, LinkUp
 from trioquorum.limits import Limits
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.election_links import ElectionMesh
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.election.mesh import ElectionMesh
 from trioquorum.transport import Address, Link, Listener, Transports
 from trioquorum.wire.election import Notification, PeerState
 from trioquorum.zab.election import Election

@@ -13,10 +13,10 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from tests.peer.kit import Ensemble, Unreachable, address, note
+from tests.peer.election.kit import Ensemble, Unreachable, address, note
 from trioquorum.events import Elected, Events, LinkDown, LinkUp, RoundStarted, VoteHeard
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.election_links import ElectionMesh
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.election.mesh import ElectionMesh
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.election import (
     Hello,

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from trio.testing import MockClock
 
-from tests.peer.kit import Net, Unreachable, address, note
+from tests.peer.election.kit import Net, Unreachable, address, note
 from trioquorum.errors import CallRefused, LinkClosed
 from trioquorum.events import (
     Event,
@@ -28,8 +28,9 @@ from trioquorum.events import (
     PortBlocked,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.election_links import ElectionMesh, Refusals, listen
-from trioquorum.peer.mesh_peer import LOGGED_DIALS_MAX, STABLE_LINK_AGE_S
+from trioquorum.peer.election.mesh import ElectionMesh
+from trioquorum.peer.links.listening import Refusals, listen
+from trioquorum.peer.links.mesh_peer import LOGGED_DIALS_MAX, STABLE_LINK_AGE_S
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from trioquorum.transport import Address, Link, Transports

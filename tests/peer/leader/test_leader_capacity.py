@@ -9,7 +9,7 @@ from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed, TrioquorumError
 from trioquorum.events import Elected, LeaderLacksCapacity
 from trioquorum.limits import Limits
-from trioquorum.peer import following
+from trioquorum.peer.learner import following
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

@@ -16,8 +16,9 @@ from trioquorum.client import Client
 from trioquorum.errors import ConnectFailed
 from trioquorum.events import Committed, Proposed
 from trioquorum.limits import Limits
-from trioquorum.peer import following, learner_master
 from trioquorum.peer.context import PeerContext
+from trioquorum.peer.learner import following
+from trioquorum.peer.learner_master import handler
 from trioquorum.pipeline import leader as leader_service
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.learner import LearnerService
@@ -189,7 +190,7 @@ async def test_early_commit_is_disabled_with_older_peer(
     if earlier == "follower":
         monkeypatch.setattr(following, "append_capabilities", lambda body, _: body)
     else:
-        monkeypatch.setattr(learner_master, "decode_capabilities", lambda _: 0)
+        monkeypatch.setattr(handler, "decode_capabilities", lambda _: 0)
     found = {it.role: it.round_trips for it in await distance.measure(3)}
     assert found == {"leader": 1.0, "follower": 2.0, "observer": 2.0}
 

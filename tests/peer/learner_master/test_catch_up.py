@@ -52,7 +52,7 @@ async def first_event(ensemble, kind, within_s=10):
 
 @pytest.fixture(autouse=True)
 def _small_frames(monkeypatch):
-    monkeypatch.setattr("trioquorum.peer.history_sender.SYNC_FRAME_BYTES", 4000)
+    monkeypatch.setattr("trioquorum.peer.learner_master.history_sender.SYNC_FRAME_BYTES", 4000)
     monkeypatch.setattr("trioquorum_transports.memory_pipes.BUFFER_BYTES_MAX", 10_000)
     monkeypatch.setattr(learner, "BACKLOG_BYTES_MAX", 20_000)
 

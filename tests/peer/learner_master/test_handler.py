@@ -14,9 +14,10 @@ from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import ConnectFailed
 from trioquorum.limits import Limits
-from trioquorum.peer import following, history_sender, learner_sync
-from trioquorum.peer.learner_master import LearnerPort
-from trioquorum.peer.learner_sync import disk_records
+from trioquorum.peer.learner import following
+from trioquorum.peer.learner_master import history_sender, sync
+from trioquorum.peer.learner_master.handler import LearnerPort
+from trioquorum.peer.learner_master.sync import disk_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
@@ -46,7 +47,7 @@ async def write(client: Client, count: int) -> None:
 
 
 async def test_long_diff_is_sent_and_applied_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (following, history_sender, learner_sync):
+    for module in (following, history_sender, sync):
         monkeypatch.setattr(module, "TXNS_PER_CHECKPOINT", AT_ONCE)
     limits = Limits(committed_log_txns_max=2 * MISSED)
     frames: list[int] = []

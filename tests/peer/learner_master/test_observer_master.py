@@ -8,7 +8,7 @@ import trio
 from tests.simulator.kit import events_of
 from trioquorum.config import Settings
 from trioquorum.events import LearnerLeft, LearnerSynced
-from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

@@ -8,7 +8,7 @@ from tests.kit.raw_clients import PING, create, exists
 from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code
 from trioquorum.events import LearnerLeft
-from trioquorum.peer import reconnects
+from trioquorum.peer.learner_master import reconnects
 from trioquorum.zab.parking import Reason
 
 HOMES = {

@@ -148,5 +148,5 @@ async def test_forced_snapshot_keeps_an_observer_at_the_epoch_start(autojump_clo
 
 
 def test_protocol_page_lists_every_reason():
-    page = (Path(__file__).parents[2] / "ops/docs/protocol/quorum-protocol.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "ops/docs/protocol/quorum-protocol.md").read_text(encoding="utf-8")
     assert [reason for reason in SnapshotReason if f"`{reason.value}`" not in page] == []

@@ -9,9 +9,9 @@ from trio.testing import wait_all_tasks_blocked
 
 from trioquorum.errors import LinkClosed
 from trioquorum.limits import Limits
-from trioquorum.peer.frame_queue import OVERFLOW_REASON
-from trioquorum.peer.java import JavaLink
-from trioquorum.peer.link_outbox import LinkOutbox
+from trioquorum.peer.links.frame_queue import OVERFLOW_REASON
+from trioquorum.peer.links.java import JavaLink
+from trioquorum.peer.links.outbox import LinkOutbox
 from trioquorum.transport import Address, Link, Transport
 from trioquorum.wire.java import FromMaster
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_jute, encode_packets

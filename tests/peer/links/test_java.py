@@ -11,16 +11,16 @@ import pytest
 import trio
 
 from tests.kit.launcher import Zookeeper, free_ports, wait_until
-from tests.peer.kit import note
+from tests.peer.election.kit import note
 from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.client import connect_tcp
 from trioquorum.config.secret import Secret
 from trioquorum.config.security import PeerSaslSettings
 from trioquorum.events import Events, LearnerLeft, LinkDenied, LinkRefused
 from trioquorum.limits import Limits
-from trioquorum.peer.election_links import ElectionMesh
-from trioquorum.peer.java import CLAIMED_IDS_MAX, PeerDialects
-from trioquorum.peer.sasl import PeerAuthenticator
+from trioquorum.peer.election.mesh import ElectionMesh
+from trioquorum.peer.links.java import CLAIMED_IDS_MAX, PeerDialects
+from trioquorum.peer.links.sasl import PeerAuthenticator
 from trioquorum.simulator.java_peers import emulate_java
 from trioquorum.testing import open_ensemble, server_line
 from trioquorum.transport import Address, Transports
@@ -130,7 +130,7 @@ async def test_java_peer_with_lower_id_is_dialled_with_java_hello() -> None:
 @pytest.mark.timeout(20)
 async def test_java_peer_with_higher_id_is_asked_to_call_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """Java dials only once the request's link is closed, so it must be closed before the wait for the call-back."""
-    monkeypatch.setattr("trioquorum.peer.java.CALL_BACK_S", 3600)
+    monkeypatch.setattr("trioquorum.peer.links.java.CALL_BACK_S", 3600)
     async with one_peer() as peer:
         peer.mesh._handshake_timeout_s = 3600
         listener = await peer.listen(3)
@@ -194,8 +194,8 @@ async def test_legacy_peer_is_redialled_with_native_hello(sid: int) -> None:
 @pytest.mark.parametrize("sasl", [None, "optional", "required"])
 async def test_peer_at_a_new_address_is_not_refused(moved: int, sasl: str | None, monkeypatch) -> None:
     """The other peer resolves the moved one to its old address for a while, so a call-back goes nowhere."""
-    monkeypatch.setattr("trioquorum.peer.election_links.ElectionMesh._advertised_address", lambda *_: None)
-    monkeypatch.setattr("trioquorum.peer.java.CALL_BACK_S", 0.01)
+    monkeypatch.setattr("trioquorum.peer.election.mesh.ElectionMesh._advertised_address", lambda *_: None)
+    monkeypatch.setattr("trioquorum.peer.links.java.CALL_BACK_S", 0.01)
     old, *current = (Address("tcp", HOST, port) for port in free_ports(3))
     addresses, other, seen = dict(enumerate(current, 1)), 3 - moved, []
     settings = PeerSaslSettings(users={"a": Secret("b")}, user="a", password=Secret("b"), required=sasl == "required")

@@ -20,9 +20,9 @@ from tests.kit.certificates import Authority, peer_tls, peer_transports
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.peer import sasl
-from trioquorum.peer.sasl import PeerAuthenticator
-from trioquorum.peer.tls import PeerTls, secured
+from trioquorum.peer.links import sasl
+from trioquorum.peer.links.sasl import PeerAuthenticator
+from trioquorum.peer.links.tls import PeerTls, secured
 from trioquorum.transport import Address, ByteLink, Link, Transports
 
 pytestmark = pytest.mark.realtime

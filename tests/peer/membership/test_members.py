@@ -15,8 +15,8 @@ from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.settings import Settings
 from trioquorum.events import Event, Events, MembershipChanged, MembershipProposed, OwnNameIsLoopback, PortBlocked
 from trioquorum.limits import Limits
-from trioquorum.peer.addresses import warn_if_loopback
-from trioquorum.peer.members import Members
+from trioquorum.peer.membership.addresses import warn_if_loopback
+from trioquorum.peer.membership.members import Members
 from trioquorum.server.client_ports import bind_client_ports
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.memory_disk import MemoryDisk

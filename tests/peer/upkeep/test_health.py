@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from trioquorum.events import Event, Events, StandsStill
 from trioquorum.limits import Limits
-from trioquorum.peer.health import POLL_S, Health
+from trioquorum.peer.upkeep.health import POLL_S, Health
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.storage.log_queue import LogQueue
 

@@ -13,7 +13,7 @@ from trioquorum.client import connect_tcp
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Events, MemoryAvailable, MemoryNearlyFull, MemoryUsedElsewhere, ReplicaMemoryLow
 from trioquorum.limits import RESERVE_SHARES, Limits, memory_reserve
-from trioquorum.peer.memory_monitor import MemoryMonitor
+from trioquorum.peer.upkeep.memory_monitor import MemoryMonitor
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.process import memory
 from trioquorum.process.memory import MemoryUsage, cgroup_limits, measure_memory
@@ -89,7 +89,9 @@ def test_filling_again_and_again_does_not_eat_into_the_reserve():
 def test_freed_memory_is_released_before_a_refill_is_refused(monkeypatch):
     """Clients delete everything and write again before the periodic check has released the freed memory."""
     process = Process(160 * MIB, base=50 * MIB)
-    monkeypatch.setattr("trioquorum.peer.memory_monitor.release_free_memory", lambda: setattr(process, "peak", 0))
+    monkeypatch.setattr(
+        "trioquorum.peer.upkeep.memory_monitor.release_free_memory", lambda: setattr(process, "peak", 0)
+    )
     process.fill(200_000)
     process.base += 25 * MIB  # Unread replies take the process beyond half of the reserve.
     process.monitor.check()

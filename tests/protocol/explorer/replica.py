@@ -22,7 +22,8 @@ from trioquorum.wire.txn import is_reconfig
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_epoch
 from trioquorum.zab import establishment, handshake, learner_effects as effects, learner_handshake, standing
 from trioquorum.zab.establishment import Step
-from trioquorum.zab.handshake import EpochAgreement, Handover
+from trioquorum.zab.handover import Handover
+from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner

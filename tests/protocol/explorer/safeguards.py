@@ -20,7 +20,8 @@ from trioquorum.zab import (
 from trioquorum.zab.election import Election
 from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.establishment import Step
-from trioquorum.zab.handshake import EpochAgreement, Handover
+from trioquorum.zab.handover import Handover
+from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.history_transfer import HistoryTransfer
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.learner import Learner

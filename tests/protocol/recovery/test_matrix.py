@@ -13,7 +13,7 @@ import trio
 from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, disk_states, files_of, resynced, unchecked_ensemble
 from tests.protocol.recovery.simulated_operator import Operator
-from trioquorum.peer import election_links
+from trioquorum.peer.election import mesh
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 from trioquorum.wire.election import encode_notification
@@ -233,9 +233,7 @@ def test_commands_are_needed_only_where_the_runbook_says(states, order, commands
 def test_no_notification_has_an_empty_configuration_for_zookeeper_to_parse(monkeypatch):
     """With ``standaloneEnabled=false``, such a notification ends the thread in which ZooKeeper receives all votes."""
     sent = []
-    monkeypatch.setattr(
-        election_links, "encode_notification", lambda note: sent.append(note) or encode_notification(note)
-    )
+    monkeypatch.setattr(mesh, "encode_notification", lambda note: sent.append(note) or encode_notification(note))
     play(("empty", "empty", "standalone"), "loading", (3,))
     assert {note.version for note in sent if not note.config} == {1}
 

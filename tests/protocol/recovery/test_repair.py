@@ -19,7 +19,7 @@ from tests.simulator.kit import events_of
 from tests.storage.kit import E1, E2, E3, directory, load, set_data
 from trioquorum.errors import CorruptLog, StorageError
 from trioquorum.events import BestReplicaIncomplete, DamageFound, DamageRepaired, Events, RepairBlocked
-from trioquorum.peer.standalone import FORK_EPOCHS
+from trioquorum.peer.leader.standalone import FORK_EPOCHS
 from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.log_format import encode_records

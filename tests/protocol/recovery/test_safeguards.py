@@ -26,9 +26,9 @@ from tests.simulator.mutants import Mutant
 from trioquorum.client import State
 from trioquorum.peer import run as peer_run
 from trioquorum.peer.history_guard import HistoryGuard
-from trioquorum.peer.leader_discovery import LeaderDiscovery
-from trioquorum.peer.members import Members
-from trioquorum.peer.snapshot_scheduler import SnapshotScheduler
+from trioquorum.peer.leader.discovery import LeaderDiscovery
+from trioquorum.peer.membership.members import Members
+from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
 from trioquorum.pipeline import leader, service
 from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice

@@ -12,8 +12,8 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import LinkClosed
 from trioquorum.events import Events
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.election_links import ElectionMesh
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.election.mesh import ElectionMesh
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.transport import Link, Listener, Transports

@@ -16,7 +16,7 @@ from trioquorum.client import Client
 from trioquorum.errors import LinkClosed, RequestFailed
 from trioquorum.events import LearnerLeft, LinkRefused, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.peer.frame_queue import OVERFLOW_REASON
+from trioquorum.peer.links.frame_queue import OVERFLOW_REASON
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.wire.quorum import LearnerInfo, PacketType as P, QuorumPacket, encode_revalidate, encode_touched

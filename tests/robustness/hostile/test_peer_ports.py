@@ -21,7 +21,7 @@ from trioquorum.events import (
     SessionExpired,
     StateChanged,
 )
-from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.transport import Link
 from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification
 from trioquorum.wire.quorum import (
@@ -323,7 +323,8 @@ async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discar
             await client.send(set_data(number, "/big0", bytes(900_000)))
             assert await client.reply() == (number, 0)
         await trio.testing.wait_all_tasks_blocked(0.01)
-        # It may still catch up from the log; tests/peer/test_catch_up.py covers the timeout for lack of progress.
+        # It may still catch up from the log.
+        # tests/peer/learner_master/test_catch_up.py covers the timeout for lack of progress.
         outbox = handlers[STRANGER].outbox
         assert (outbox.used_fraction, len(outbox)) == (math.inf, 0)
         await deaf.aclose()

@@ -12,7 +12,7 @@ import trio
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.errors import DiskFailed
 from trioquorum.events import Events
-from trioquorum.peer.leading import Leading
+from trioquorum.peer.leader.leading import Leading
 from trioquorum.pipeline.learner_effects import LearnerEffects
 from trioquorum.storage import log_format, retention, snapshot_files
 from trioquorum.storage.async_log_file import NowaitFile

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer.following import Following
+from trioquorum.peer.learner.following import Following
 from trioquorum.storage.database import Database
 from trioquorum.zab.election import Election
 from trioquorum.zab.electorate import Electorate

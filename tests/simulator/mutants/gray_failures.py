@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer.following import Following
-from trioquorum.peer.health import Health
-from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.learner.following import Following
+from trioquorum.peer.learner_master.handler import LearnerHandler
+from trioquorum.peer.upkeep.health import Health
 from trioquorum.simulator import gray_failures
 from trioquorum.simulator.gray_failures import RULE, GrayFailure
 from trioquorum.zab.handshake import EpochAgreement

@@ -7,7 +7,7 @@ import trio
 
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.events import Events
-from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.storage import retention
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk_interface import PurgeableDisk

@@ -5,7 +5,7 @@ from typing import Any, Final
 import pytest
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer.members import Members
+from trioquorum.peer.membership.members import Members
 from trioquorum.simulator.plan import Fault
 from trioquorum.zab.handshake import EpochAgreement
 

@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from tests.simulator.mutants.mutant import mutant
-from trioquorum.peer import members, reconfig_driver
-from trioquorum.peer.following import Following
+from trioquorum.peer.leader import reconfig_driver
+from trioquorum.peer.learner.following import Following
+from trioquorum.peer.membership import members
 from trioquorum.storage.epochs import Membership
 from trioquorum.zab import leader
 from trioquorum.zab.election import Election

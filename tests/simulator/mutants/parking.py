@@ -5,9 +5,9 @@ import math
 from tests.simulator.leader_changes import LIMITS, SETTINGS, abandon, fault, interrupt
 from tests.simulator.mutants.mutant import mutant
 from trioquorum.errors import Code
-from trioquorum.peer import parked_clients
-from trioquorum.peer.parked_clients import ParkedClients
-from trioquorum.peer.reconnects import ReconnectReporter
+from trioquorum.peer.clients import parked
+from trioquorum.peer.clients.parked import ParkedClients
+from trioquorum.peer.learner_master.reconnects import ReconnectReporter
 from trioquorum.pipeline import parked_service
 from trioquorum.pipeline.parked_service import ParkedService
 from trioquorum.simulator.faults.connections import Move, Progress
@@ -37,7 +37,7 @@ def connection_of_a_moved_session_is_parked(patch):
         client.other_moves = 0
         return parked_service.find_obstacle(service, client)
 
-    patch.setattr(parked_clients, "find_obstacle", find_obstacle)
+    patch.setattr(parked, "find_obstacle", find_obstacle)
 
 
 @directed("while parked", "a quorum's disks first, then the answer", interrupt(Progress.LOGGED))
@@ -72,7 +72,7 @@ def parked_connection_loses_its_watches(patch):
         service.tree.watches.remove_watcher(client)
         parked_service.adopt(service, client, previous)
 
-    patch.setattr(parked_clients, "adopt", adopt)
+    patch.setattr(parked, "adopt", adopt)
 
 
 @directed("resuming", LATE_WRITE, abandon(Move.MISSED))
@@ -81,7 +81,7 @@ def server_that_missed_a_move_resumes(patch):
         reason = parking.check_resumption(*logs, **facts)
         return None if reason is Reason.MISSED_MOVE else reason
 
-    patch.setattr(parked_clients, "check_resumption", check_resumption)
+    patch.setattr(parked, "check_resumption", check_resumption)
 
 
 @directed("resuming", "only requested events are delivered, and only once", interrupt(Progress.COMMITTED))
@@ -91,7 +91,7 @@ def first_parked_event_is_sent_twice(patch):
             client.send(client.outbox[0])
         parked_service.resume(service, client)
 
-    patch.setattr(parked_clients, "resume", resume)
+    patch.setattr(parked, "resume", resume)
 
 
 @directed("resuming", "a session's writes commit in request order", interrupt(Progress.FORWARDED))
@@ -104,7 +104,7 @@ def writes_are_resubmitted_in_reverse(patch):
         for write in reversed(writes):
             service.submit(write)
 
-    patch.setattr(parked_clients, "resume", resume)
+    patch.setattr(parked, "resume", resume)
 
 
 @directed("closing", "closed before a TRUNC or SNAP", interrupt(Progress.COMMITTED), force_snapshot_sync=True)
@@ -120,12 +120,12 @@ def connections_stay_parked_during_a_snap(patch):
 
 @directed("the deadline", DEADLINE, fault("crash", a=0.6), fault("crash", 1.1), workloads=("register",))
 def connections_are_parked_without_a_deadline(patch):
-    patch.setattr(parked_clients, "parking_deadline", lambda *_: math.inf)
+    patch.setattr(parked, "parking_deadline", lambda *_: math.inf)
 
 
 @directed("the deadline", DEADLINE, fault("stand_still"), workloads=("register",), tick_time_ms=500, sync_limit_ticks=2)
 def deadline_ignores_when_the_leader_last_heard(patch):
-    patch.setattr(parked_clients, "parking_deadline", lambda ended_at, heard_at, tick_s, *_: ended_at + tick_s)
+    patch.setattr(parked, "parking_deadline", lambda ended_at, heard_at, tick_s, *_: ended_at + tick_s)
 
 
 @directed("the barrier", LATE_WRITE, abandon(Move.UNCONFIRMED))

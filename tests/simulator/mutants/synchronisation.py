@@ -7,8 +7,8 @@ import trio
 
 from tests.simulator.mutants.mutant import DIGESTS, mutant, real_truncations_only
 from trioquorum.errors import LinkClosed
-from trioquorum.peer.following import SnapshotFrames
-from trioquorum.peer.learner_master import LearnerHandler
+from trioquorum.peer.learner.following import SnapshotFrames
+from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_writer import LogWriter
 from trioquorum.storage.snapshot_format import SnapshotParser

@@ -11,7 +11,7 @@ These files outlive the data directory, and they are the only record of the memb
 
 Every file is replaced atomically, and the order is such that a server can start after a crash at any point: the dynamic
 file exists before ``zoo.cfg`` points to it, and the proposal is removed last. ``zoo_cfg.py`` reads the files;
-``peer/dynamic_file.py`` decides when they are written.
+``peer/membership/dynamic_file.py`` decides when they are written.
 """
 
 import os

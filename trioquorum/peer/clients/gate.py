@@ -1,14 +1,12 @@
-"""Attaches one service after another to a peer's client ports, and runs a service's long operations in slices.
+"""Attaches one service after another to a peer's client ports.
 
 The peer owns the ports, and a role attaches its service while it runs (``ClientGate.serve``). Without a service,
 four-letter words are answered and sessions are refused. If configured, a read-only service is attached after a grace
 period. It must stop before the next role changes the tree. When a role ends, its connections are closed, unless
-``peer/parked_clients.py`` keeps them for the next one.
+``peer/clients/parked.py`` keeps them for the next one.
 
 Refusing connections immediately between roles would be simpler. But after a handover the next role starts almost at
 once, so new connections first wait for up to ``CONNECTION_GRACE_S``.
-
-Each service also needs a task for its sliced work: ``run_slices``.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -18,14 +16,11 @@ from typing import Final
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
-from trioquorum.peer.parked_clients import ParkedClients
+from trioquorum.peer.clients.parked import ParkedClients
+from trioquorum.peer.clients.slices import run_slices
 from trioquorum.pipeline.service import ReadOnlyService, Service
-from trioquorum.pipeline.slices import Slices
 from trioquorum.server.client_ports import ClientPorts, drop_leftover_watches, drop_stale_requests
 from trioquorum.zab.parking import Reason
-
-IDLE_TIMEOUT_S: Final = 0.1
-"""The time for which ``wait_idle`` lets sliced work proceed normally before it finishes the rest at once."""
 
 READ_ONLY_GRACE_S: Final = 2.0
 
@@ -162,35 +157,3 @@ class ClientGate:
 
 async def _raise(error: Exception) -> None:
     raise error
-
-
-async def run_slices(service: Service, slices: Slices) -> None:
-    """Run the pending ``slices`` of ``service`` one at a time, yielding to other tasks in between."""
-    has_work = trio.Event()
-    slices.on_busy = has_work.set
-    try:
-        while True:
-            await has_work.wait()
-            has_work = trio.Event()
-            slices.on_busy = has_work.set
-            slices.run_slice()
-            service.flush()
-            if slices.busy:
-                has_work.set()
-    finally:
-        slices.on_busy = None
-
-
-async def wait_idle(slices: Slices) -> None:
-    """Wait until no sliced work is pending, which then holds until the caller yields.
-
-    Clients that keep requesting large lists can keep it busy forever, so after a timeout the rest is done at once.
-    """
-    await trio.lowlevel.checkpoint()
-    with trio.move_on_after(IDLE_TIMEOUT_S):
-        await trio.lowlevel.checkpoint()
-        while slices.busy:
-            await trio.lowlevel.checkpoint()
-    slices.finish()
-    if slices.on_busy is not None:
-        slices.on_busy()  # Its output still has to be sent.

@@ -1,7 +1,7 @@
 """Keeps a peer's client connections from the end of one role to the start of the next (quorum-protocol §29).
 
 ``zab/parking.py`` makes the decisions, and ``pipeline/parked_service.py`` owns the connections meanwhile.
-``peer/client_gate.py`` calls ``park`` and ``resume``. Each ``park`` leads to exactly one ``ConnectionsKept`` event.
+``peer/clients/gate.py`` calls ``park`` and ``resume``. Each ``park`` leads to exactly one ``ConnectionsKept`` event.
 
 Invariants:
 
@@ -19,7 +19,7 @@ import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.events import ConnectionsKept
-from trioquorum.peer.members import Members
+from trioquorum.peer.membership.members import Members
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.parked_service import ParkedService, adopt, find_obstacle, resume
 from trioquorum.pipeline.service import Service

@@ -1,7 +1,7 @@
 """Drives the election state machine of ``zab/election.py`` with a timer, links and log events (FastLeaderElection).
 
 ``ElectionDriver`` lives as long as the peer, because a peer that has a leader still answers LOOKING peers. ``run``
-passes every notification from the mesh (``peer/election_links.py``) to the machine, in any state. ``look_for_leader``
+passes every notification from the mesh (``peer/election/mesh.py``) to the machine, in any state. ``look_for_leader``
 runs one election to completion; ``peer/quorum_peer.py`` calls it whenever a role ends. Both execute effects through
 ``_perform``, which never yields, so the effects of two calls cannot interleave.
 
@@ -18,7 +18,6 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -26,7 +25,7 @@ import trio
 
 from trioquorum.errors import ConfigError, RoleEnded
 from trioquorum.events import Elected, Events, LinksSlow, LogRateLimiter, SecondLeader, VotersUnreached
-from trioquorum.peer.election_links import ElectionMesh
+from trioquorum.peer.election.mesh import ElectionMesh
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.wire.election import Notification, PeerState, RestoredData
 from trioquorum.zab.election import Election
@@ -76,10 +75,10 @@ class ElectionDriver:
 
     ``open_mesh`` creates the ``mesh``, given the ``on_link_up`` and ``on_link_down`` callbacks. ``may_lead_alone``
     answers ``AskOracle``. ``on_config`` receives the report of each newer configuration that arrives with a vote, and
-    returns whether to restart the round with it (§5.1). ``inspect_config`` receives every configuration.
-    ``on_server_list`` receives the server lists of serving peers while this peer has no history, and also returns
-    whether to restart. ``silence`` learns of every voter's notifications, and adds its session grace to this peer's.
-    ``second_leaders`` compares every notification with this peer's vote.
+    returns whether to restart the round with it (quorum-protocol §5.1). ``inspect_config`` receives every
+    configuration. ``on_server_list`` receives the server lists of serving peers while this peer has no history, and
+    also returns whether to restart. ``silence`` learns of every voter's notifications, and adds its session grace to
+    this peer's. ``second_leaders`` compares every notification with this peer's vote.
     """
 
     def __init__(
@@ -489,43 +488,3 @@ class HistoryExchange(Exception):
     def __init__(self, step: SendHistory | FetchHistory) -> None:
         super().__init__(step)
         self.step = step
-
-
-# The oracle: a failure detector that decides which of two voters may lead alone (quorum-protocol §20.3)
-
-OracleQuery = Callable[[], Awaitable[bool]]
-"""An oracle query, which returns whether this peer may lead alone now."""
-
-ORACLE_TIMEOUT_S: Final = 1.0
-
-
-class Oracle:
-    """Queries the failure detector; no reply within ``ORACLE_TIMEOUT_S`` means no."""
-
-    def __init__(self, ask: OracleQuery) -> None:
-        self._ask = ask
-
-    async def may_lead_alone(self) -> bool:
-        """Return whether this peer may lead alone now."""
-        with trio.move_on_after(ORACLE_TIMEOUT_S):
-            return await self._ask()
-        return False
-
-
-def file_oracle(path: Path) -> OracleQuery:
-    """Return a query that reads a failure detector's file: yes only if the file exists and starts with ``1``."""
-    # A hung read leaks its thread, so later reads wait for it instead of leaking more.
-    one_thread = trio.CapacityLimiter(1)
-
-    def read() -> bool:
-        with path.open("rb") as file:
-            return file.read(1) == b"1"
-
-    async def ask() -> bool:
-        await trio.lowlevel.checkpoint()
-        try:
-            return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=one_thread)
-        except OSError:
-            return False
-
-    return ask

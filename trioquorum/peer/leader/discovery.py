@@ -1,7 +1,8 @@
 """The discovery phase of a term: agreeing with a quorum on a new epoch (quorum-protocol §7.1; ZooKeeper: Leader).
 
 ``EpochAgreement`` (``zab/handshake.py``) counts the replies and decides; ``LeaderDiscovery`` adds the waits and their
-timeouts. ``Leading`` (``peer/leading.py``) creates one for each term, and writes the epochs to disk between its steps.
+timeouts. ``Leading`` (``peer/leader/leading.py``) creates one for each term, and writes the epochs to disk between its
+steps.
 
 The leader's task and the learners' tasks meet at the events that ``__init__`` creates. A learner's call counts one
 reply, and waits until a quorum has replied. So a late learner passes through at once, and the leader does not have to
@@ -19,7 +20,7 @@ import trio
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
 from trioquorum.events import PhaseChanged
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver
+from trioquorum.peer.election.driver import ElectionDriver
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.restores import clock_epoch

@@ -1,4 +1,4 @@
-"""Drives a leader handover: the queries and packets for ``Handover`` in ``zab/handshake.py``, and the end of the role.
+"""Drives a leader handover: the queries and packets for ``Handover`` in ``zab/handover.py``, and the end of the role.
 
 To restore a backup, the leader hands over to itself. All proposals are committed by then, and the new tree counts as
 one more transaction, which only this peer has. In the next epoch it is ordinary history: a quorum receives it before
@@ -12,11 +12,11 @@ import trio
 
 from trioquorum.errors import NotHandedOver, NotRestored, RoleEnded
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_successor
-from trioquorum.zab.handshake import Handover
+from trioquorum.zab.handover import Handover
 from trioquorum.zab.leader_placement import FollowerReport
 from trioquorum.zab.parking import Reason
 

@@ -3,11 +3,12 @@
 ``zab/`` makes the protocol decisions; this module provides the tasks, timeouts and disk writes. ``Leading.run``
 performs the steps of ``zab/establishment.py``, which lead through the three phases of a term:
 
-1. **Discovery**: agree with a quorum on an epoch higher than all earlier ones (``peer/leader_discovery.py``).
-2. **Synchronization**: bring learners up to date until a quorum has this history on disk (``peer/learner_sync.py``).
+1. **Discovery**: agree with a quorum on an epoch higher than all earlier ones (``peer/leader/discovery.py``).
+2. **Synchronization**: bring learners up to date until a quorum has this history on disk
+   (``peer/learner_master/sync.py``).
 3. **Broadcast**: serve clients until the quorum is lost, the membership changes, or the leadership is handed over.
 
-Each learner has its own task (``peer/learner_master.py``), which calls this class through ``LearnerMaster``.
+Each learner has its own task (``peer/learner_master/handler.py``), which calls this class through ``LearnerMaster``.
 
 ``peer/quorum_peer.py`` creates a ``Leading`` for each term. Any failure raises an exception that cancels every task of
 the term, and the peer is LOOKING again. Starting a new term is easier to get right than repairing a running one.
@@ -23,17 +24,18 @@ import trio
 
 from trioquorum.errors import LinkClosed, NotHandedOver, RoleEnded
 from trioquorum.events import Established, PhaseChanged, VotersLackRoom
-from trioquorum.peer.client_gate import run_slices
-from trioquorum.peer.containers import sweep
+from trioquorum.peer.clients.slices import run_slices
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver, Oracle
-from trioquorum.peer.election_links import is_unresolved, listen
-from trioquorum.peer.handover import HandoverDriver
-from trioquorum.peer.leader_discovery import LeaderDiscovery, wait_or_raise
-from trioquorum.peer.leader_monitor import LeaderMonitor
-from trioquorum.peer.learner_master import JoinedLearner, LearnerHandler, LearnerPort
-from trioquorum.peer.learner_sync import LearnerSync
-from trioquorum.peer.reconfig_driver import ReconfigDriver
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.election.oracle import Oracle
+from trioquorum.peer.leader.containers import sweep
+from trioquorum.peer.leader.discovery import LeaderDiscovery, wait_or_raise
+from trioquorum.peer.leader.handover import HandoverDriver
+from trioquorum.peer.leader.monitor import LeaderMonitor
+from trioquorum.peer.leader.reconfig_driver import ReconfigDriver
+from trioquorum.peer.learner_master.handler import LearnerHandler, LearnerPort
+from trioquorum.peer.learner_master.sync import LearnerSync
+from trioquorum.peer.links.listening import is_unresolved, listen
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.transport import Listener
 from trioquorum.tree.prep import WriteRequest
@@ -203,11 +205,11 @@ class Leading:
             if handler.synced:
                 handler.reconnects.report_move(session)
 
-    async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def synchronize(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Send a learner the committed history, and queue all later proposals in its outbox (§9, §10)."""
         await self._learner_sync.synchronize(handler, learner_zxid)
 
-    async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
+    async def new_leader_acked(self, handler: LearnerHandler, zxid: int) -> None:
         """Rule N: record a learner's ACK of NEWLEADER, and wait until the leader is serving."""
         handler.received_tick = self.tick
         if handler.participant:
@@ -391,28 +393,28 @@ class Leading:
 
     # Packets from learners
 
-    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: LearnerHandler) -> Callable[[int], None]:
         """Return the callback for a learner's ACKs."""
         return partial(self.service.ack, handler.sid)
 
-    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: LearnerHandler) -> Callable[[WriteRequest], None]:
         """Return the callback for the writes that a learner forwards."""
         return self.service.enable_early_commit(handler.sid) if handler.commits_early else self.service.submit_forwarded
 
-    def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
+    def sync(self, handler: LearnerHandler, session: int, cxid: int, body: bytes) -> None:
         """Handle a sync forwarded by a learner."""
         self.service.submit_forwarded_sync(handler.sid, handler.owner, session, cxid, body)
 
-    def ping_answered(self, handler: JoinedLearner) -> None:
+    def ping_answered(self, handler: LearnerHandler) -> None:
         """Count a learner's reply to a ping towards the confirmation of pending syncs."""
         self.service.machine.ping_answered(handler.sid)
 
-    def revalidate(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
+    def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Reply to a learner whether the session of a reconnecting client is valid."""
         self.context.stats.revalidations += 1
         self.service.schedule_revalidation(session, partial(self._answer_revalidation, handler, session, timeout_ms))
 
-    def _answer_revalidation(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
+    def _answer_revalidation(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         service = self.service
         # A learner that has been dropped is told of no further moves, so it must not count as having seen this one.
         if self.port.handlers.get(handler.sid) is not handler or not handler.synced or not service.revalidates:

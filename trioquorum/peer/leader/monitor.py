@@ -8,9 +8,9 @@ import trio
 from trioquorum.errors import NotHandedOver, RoleEnded
 from trioquorum.events import LeaderIsFar, LeaderIsSlow, LeaderLacksCapacity, OwnLogHangs
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.handover import HandoverDriver
-from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.leader.handover import HandoverDriver
+from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.zab.leader import Leader
 from trioquorum.zab.leader_placement import (
     Delay,

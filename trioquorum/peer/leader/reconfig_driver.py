@@ -6,7 +6,7 @@ from trioquorum.errors import (
     RoleEnded,
 )
 from trioquorum.peer.context import FINAL_REPLY_GRACE_S, PeerContext
-from trioquorum.peer.learner_master import LearnerPort
+from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.zab.reconfig import keeps_address
 

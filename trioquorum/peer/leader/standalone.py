@@ -12,10 +12,10 @@ from trioquorum.errors import (
     StorageError,
 )
 from trioquorum.events import Established
-from trioquorum.peer.client_gate import run_slices
-from trioquorum.peer.containers import sweep
+from trioquorum.peer.clients.slices import run_slices
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.handover import POLL_S
+from trioquorum.peer.leader.containers import sweep
+from trioquorum.peer.leader.handover import POLL_S
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.portable import shell_quote
 from trioquorum.storage.advice import Diagnosis, Remedy

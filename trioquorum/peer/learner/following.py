@@ -28,13 +28,13 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded, first_cause
 from trioquorum.events import Established, LinkDown, LinkUp, PhaseChanged, SyncProgress, SyncReceived
-from trioquorum.peer.client_gate import run_slices
+from trioquorum.peer.clients.slices import run_slices
 from trioquorum.peer.context import FINAL_REPLY_GRACE_S, PeerContext
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.history_sender import PROGRESS_INTERVAL_S, TXNS_PER_CHECKPOINT
-from trioquorum.peer.java import JavaLink, wrap_master_link
-from trioquorum.peer.link_outbox import LinkOutbox
-from trioquorum.peer.observer_master import ObserverMaster
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.learner_master.history_sender import PROGRESS_INTERVAL_S, TXNS_PER_CHECKPOINT
+from trioquorum.peer.learner_master.observer_master import ObserverMaster
+from trioquorum.peer.links.java import JavaLink, wrap_master_link
+from trioquorum.peer.links.outbox import LinkOutbox
 from trioquorum.pipeline.leader import FRAME_BYTES
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.pipeline.learner_effects import RECONFIG_EFFECTS, LearnerEffects

@@ -29,11 +29,11 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.electing import ElectionDriver
-from trioquorum.peer.election_links import listen
-from trioquorum.peer.following import Following
-from trioquorum.peer.learner_master import JoinedLearner, LearnerPort
-from trioquorum.peer.learner_sync import disk_records, plan_history
+from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.learner.following import Following
+from trioquorum.peer.learner_master.handler import LearnerHandler, LearnerPort
+from trioquorum.peer.learner_master.sync import disk_records, plan_history
+from trioquorum.peer.links.listening import listen
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Link
 from trioquorum.tree.prep import WriteRequest
@@ -114,7 +114,7 @@ class HistorySource:
         del sid, current_epoch, last_zxid
         await trio.lowlevel.checkpoint()
 
-    async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def synchronize(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Send the history up to the end of the log, which does not grow between roles."""
         self._connected.set()
         db, config = self.context.db, self.context.config
@@ -122,27 +122,27 @@ class HistorySource:
         plan = plan_history(db, config, learner_zxid, handler.frame_bytes_max, disk)
         await handler.send_history(plan, learner_zxid)
 
-    async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
+    async def new_leader_acked(self, handler: LearnerHandler, zxid: int) -> None:
         """Close the link: the transfer is complete."""
         del zxid
         await trio.lowlevel.checkpoint()
         raise LinkClosed(f"peer {handler.sid} has received this peer's history")
 
-    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: LearnerHandler) -> Callable[[int], None]:
         """Reject the receiver: a history source accepts no ACKs."""
         raise PeerProtocolError(f"peer {handler.sid} treats this peer as a leader")
 
-    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: LearnerHandler) -> Callable[[WriteRequest], None]:
         """Reject the receiver: a history source accepts no writes."""
         raise PeerProtocolError(f"peer {handler.sid} treats this peer as a leader")
 
-    def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
+    def sync(self, handler: LearnerHandler, session: int, cxid: int, body: bytes) -> None:
         """Ignore the request: a history source serves no clients."""
 
-    def ping_answered(self, handler: JoinedLearner) -> None:
+    def ping_answered(self, handler: LearnerHandler) -> None:
         """Do nothing: a history source sends no pings."""
 
-    def revalidate(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
+    def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Ignore the request: a history source serves no clients."""
 
     def forget(self, sid: int) -> None:

@@ -1,7 +1,8 @@
 """Accepts, synchronizes and serves learners (quorum-protocol §8, §14; ZooKeeper: LearnerHandler, LearnerMaster).
 
 A master is the leader or an observer master. Both follow the same steps but decide differently, so ``LearnerMaster`` is
-the interface to them: ``Leading`` in ``peer/leading.py``, ``ObserverMaster`` in ``peer/observer_master.py``.
+the interface to them: ``Leading`` in ``peer/leader/leading.py``, ``ObserverMaster`` in
+``peer/learner_master/observer_master.py``.
 
 ``LearnerPort`` accepts links and runs one ``LearnerHandler`` for each. A handler is one task that follows the protocol:
 
@@ -28,16 +29,16 @@ import trio
 from trioquorum.errors import LinkClosed, PeerProtocolError, first_cause
 from trioquorum.events import LearnerLeft, LearnerSynced, LearnerSyncing
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.history_sender import HistorySender
-from trioquorum.peer.java import (
+from trioquorum.peer.learner_master.history_sender import HistorySender
+from trioquorum.peer.learner_master.reconnects import ReconnectReporter
+from trioquorum.peer.links.java import (
     JavaLink,
     from_learner,
     java_packet_bytes_max,
     refuse_during_reconfig,
     refuse_without_container_support,
 )
-from trioquorum.peer.link_outbox import LinkOutbox
-from trioquorum.peer.reconnects import ReconnectReporter
+from trioquorum.peer.links.outbox import LinkOutbox
 from trioquorum.pipeline.learner import LearnerReceiver
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Link, Listener, deliver
@@ -78,9 +79,14 @@ PINGS_MAX: Final = 256
 
 
 class LearnerHandler:
-    """Serves one learner from its first packet until its link closes."""
+    """Serves one learner from its first packet until its link closes.
 
-    def __init__(self, link: Link, master: LearnerMaster, registry: LearnerRegistry) -> None:
+    A ``participant`` receives proposals, like a follower. If ``commits_early`` is set, the learner can commit without
+    COMMIT (§27). ``owner`` is the owner of its clients' sessions. Its last frame arrived in ``received_tick``, and it
+    accepts frames of up to ``frame_bytes_max`` bytes.
+    """
+
+    def __init__(self, link: Link, master: LearnerMaster, port: LearnerPort) -> None:
         self.sid = 0
         self.participant = False
         self.commits_early = False
@@ -108,7 +114,7 @@ class LearnerHandler:
         self._sent_frame_limit = False  # the learner sent its frame limit, and expects ours
         self._link = link
         self._master = master
-        self._registry = registry
+        self._port = port
         self._identified = False
         # Sessions outlive this handler, so their owner is a separate object.
         self.owner = object()
@@ -131,9 +137,9 @@ class LearnerHandler:
     def _leave(self) -> None:
         self._end_sync()
         events = self._master.context.events
-        self._registry.introduced(self)
+        self._port.introduced(self)
         if self._identified:
-            self._registry.on_learner_left(self)
+            self._port.on_learner_left(self)
             events.emit(LearnerLeft(learner=self.sid, reason=self._reason))
         else:
             self._master.context.refusals.caller(self._link.remote, self._reason)
@@ -206,7 +212,7 @@ class LearnerHandler:
         await master.epoch_acked(self.sid, decode_ack_epoch(ack.data or b""), ack.zxid)
         self._identified = True
         self.history = HistorySender(self._link, master.context, self.sid, master.history_limit_s)
-        self._registry.joined(self)
+        self._port.joined(self)
         await master.synchronize(self, ack.zxid)
         members = master.context.members
         if isinstance(self._link, JavaLink):
@@ -225,7 +231,7 @@ class LearnerHandler:
             self.synced = True
             master.context.events.emit(LearnerSynced(learner=self.sid, observer=not self.participant))
             self.outbox.put(encode_packets(self.reconnects.frame_up_to_date(handshake.start_serving(members.state))))
-            self._registry.on_serving(self)
+            self._port.on_serving(self)
             await self._receive()
 
     async def _receive_learner_info(self) -> tuple[LearnerInfo, int]:
@@ -251,7 +257,7 @@ class LearnerHandler:
         check_learner_config(members.state, info.server_id, version, given_up=members.has_given_up(version))
         refuse_without_container_support(self._link, master.context.db.tree)
         # A follower that is not a voter in this configuration receives proposals too, but its ACKs do not count.
-        self._registry.introduced(self)
+        self._port.introduced(self)
         self.participant = packet.type == PacketType.FOLLOWERINFO
         self.commits_early = self.participant and bool(decode_capabilities(packet.data) & CAP_EARLY_COMMIT)
         self.keeps_connections = bool(decode_capabilities(packet.data) & CAP_KEEP_CONNECTIONS)
@@ -264,7 +270,7 @@ class LearnerHandler:
             accepted = zxid_epoch(packets[0].zxid)
             if not 0 <= accepted < EPOCH_MAX:
                 raise PeerProtocolError(f"peer {self.sid} accepted epoch {accepted}, which is out of range")
-            self._registry.on_locked_out(self, accepted)
+            self._port.on_locked_out(self, accepted)
             raise LinkClosed(f"peer {self.sid} has accepted epoch {accepted}, which is higher")
         return self._handshake.receive(packets)
 
@@ -367,6 +373,7 @@ class LearnerPort:
         self.locked_out_epoch = 0
         """The highest acceptedEpoch of a member that could not join this epoch."""
         self.on_serving: Callable[[LearnerHandler], None] = lambda _: None
+        """Called once a learner has been sent UPTODATE."""
         self._master = master
         self._unidentified: dict[LearnerHandler, None] = {}
         self._accepting = trio.CancelScope()
@@ -433,33 +440,6 @@ class LearnerPort:
             handler.ping(last_proposed, refuses_writes=refuses_writes)
 
 
-class JoinedLearner(Protocol):
-    """A learner as seen by its master.
-
-    ``participant``: it receives proposals, like a follower. ``commits_early``: it can commit without COMMIT (§27).
-    ``owner`` is the owner of its clients' sessions. Its last frame arrived in ``received_tick``. It accepts frames of
-    up to ``frame_bytes_max`` bytes.
-    """
-
-    sid: int
-    participant: bool
-    commits_early: bool
-    received_tick: int
-    frame_bytes_max: int
-    owner: object
-    outbox: LinkOutbox
-    history: HistorySender
-    reconnects: ReconnectReporter
-    synced: bool
-    keeps_connections: bool
-
-    def begin_sync(self, throttle: SyncThrottle, plan: SyncPlan) -> None:
-        """Acquire a synchronization slot from ``throttle``, or raise ``LinkClosed``."""
-
-    async def send_history(self, plan: SyncPlan, learner_zxid: int) -> None:
-        """Send the history from ``learner_zxid`` to ``plan.current``, or raise ``LinkClosed``."""
-
-
 class LearnerMaster(Protocol):
     """The peer that learners connect to: the leader or an observer master.
 
@@ -483,45 +463,26 @@ class LearnerMaster(Protocol):
     async def epoch_acked(self, sid: int, current_epoch: int, last_zxid: int) -> None:
         """Record a learner's ACKEPOCH, and wait until it may be synchronized."""
 
-    async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def synchronize(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Call ``send_history``, and forward all later transactions without a gap."""
 
-    async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
+    async def new_leader_acked(self, handler: LearnerHandler, zxid: int) -> None:
         """Record a learner's ACK of NEWLEADER, and wait until it may serve."""
 
-    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: LearnerHandler) -> Callable[[int], None]:
         """Return the callback for a learner's ACKs."""
 
-    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: LearnerHandler) -> Callable[[WriteRequest], None]:
         """Return the callback for the writes that a learner forwards."""
 
-    def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
+    def sync(self, handler: LearnerHandler, session: int, cxid: int, body: bytes) -> None:
         """Handle a forwarded sync: reply with SYNC once the leader has completed it (§18)."""
 
-    def ping_answered(self, handler: JoinedLearner) -> None:
+    def ping_answered(self, handler: LearnerHandler) -> None:
         """Handle a learner's reply to its oldest unanswered ping."""
 
-    def revalidate(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
+    def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Reply to a learner whether the session of a reconnecting client is valid."""
 
     def forget(self, sid: int) -> None:
         """Unregister a disconnected learner."""
-
-
-class LearnerRegistry(Protocol):
-    """The registry of a master's learners, as their handlers see it; implemented by ``LearnerPort``."""
-
-    on_serving: Callable[[LearnerHandler], None]
-    """Called once a learner has been sent UPTODATE."""
-
-    def introduced(self, handler: LearnerHandler) -> None:
-        """Record that a connection has sent its first packet or has closed."""
-
-    def joined(self, handler: LearnerHandler) -> None:
-        """Register an admitted learner."""
-
-    def on_locked_out(self, handler: LearnerHandler, accepted_epoch: int) -> None:
-        """Record that a learner cannot join this epoch, because it has accepted a higher one."""
-
-    def on_learner_left(self, handler: LearnerHandler) -> None:
-        """Unregister a learner whose link has closed."""

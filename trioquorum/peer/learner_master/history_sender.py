@@ -15,8 +15,8 @@ import trio
 from trioquorum.errors import DiskFailed, LinkClosed, StorageError
 from trioquorum.events import LearnerSyncProgress
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.java import JavaLink
-from trioquorum.peer.link_outbox import send
+from trioquorum.peer.links.java import JavaLink
+from trioquorum.peer.links.outbox import send
 from trioquorum.storage.log_cursor import LogCursor
 from trioquorum.storage.snapshot_format import body_chunks
 from trioquorum.transport import Link

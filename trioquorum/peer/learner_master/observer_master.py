@@ -1,7 +1,7 @@
 """A follower that replicates to observers, to offload the leader (quorum-protocol §14; ZooKeeper: ObserverMaster).
 
-``peer/following.py`` runs an ``ObserverMaster`` while it follows, if the peer has such a port. To an observer it looks
-like a leader: ``peer/learner_master.py`` drives the same handshake and calls the methods here.
+``peer/learner/following.py`` runs an ``ObserverMaster`` while it follows, if the peer has such a port. To an observer
+it looks like a leader: ``peer/learner_master/handler.py`` drives the same handshake and calls the methods here.
 ``pipeline/observer_feed.py`` then forwards commits and requests.
 
 It differs from a leader in three ways. The epoch is already established, so nothing waits for a quorum. It sends only
@@ -19,11 +19,11 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.events import LearnersListening
-from trioquorum.peer.client_gate import wait_idle
+from trioquorum.peer.clients.slices import wait_idle
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.election_links import listen
-from trioquorum.peer.learner_master import JoinedLearner, LearnerPort
-from trioquorum.peer.learner_sync import disk_records, plan_history
+from trioquorum.peer.learner_master.handler import LearnerHandler, LearnerPort
+from trioquorum.peer.learner_master.sync import disk_records, plan_history
+from trioquorum.peer.links.listening import listen
 from trioquorum.pipeline.learner import LearnerService
 from trioquorum.pipeline.observer_feed import ObserverFeed
 from trioquorum.transport import Address
@@ -113,7 +113,7 @@ class ObserverMaster:
         if last_zxid > mine and zxid_epoch(last_zxid) == self._epoch:
             raise LinkClosed(f"observer {sid} is at {last_zxid:#x}, ahead of this peer at {mine:#x}")
 
-    async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def synchronize(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Send an observer the committed history, then the transactions committed meanwhile."""
         db, config = self.context.db, self.context.config
         disk = await disk_records(db, config, learner_zxid, handler.frame_bytes_max)
@@ -128,7 +128,7 @@ class ObserverMaster:
                 await wait_idle(self.service.sliced_apply)
                 await handler.history.send_backlog(cursor)  # Some of it is no longer retained in memory.
 
-    async def new_leader_acked(self, handler: JoinedLearner, zxid: int) -> None:
+    async def new_leader_acked(self, handler: LearnerHandler, zxid: int) -> None:
         """Validate the observer's ACK of NEWLEADER; it may serve at once, because this peer already does."""
         await trio.lowlevel.checkpoint()
         if zxid != epoch_start_zxid(self._epoch):
@@ -137,7 +137,7 @@ class ObserverMaster:
 
     # Packets from observers
 
-    def ack_handler(self, handler: JoinedLearner) -> Callable[[int], None]:
+    def ack_handler(self, handler: LearnerHandler) -> Callable[[int], None]:
         """Return a callback that rejects ACKs, which observers must not send."""
 
         def refuse(zxid: int) -> None:
@@ -145,18 +145,18 @@ class ObserverMaster:
 
         return refuse
 
-    def write_handler(self, handler: JoinedLearner) -> Callable[[WriteRequest], None]:
+    def write_handler(self, handler: LearnerHandler) -> Callable[[WriteRequest], None]:
         """Return the callback for the writes that an observer forwards."""
         return self.feed.submit
 
-    def sync(self, handler: JoinedLearner, session: int, cxid: int, body: bytes) -> None:
+    def sync(self, handler: LearnerHandler, session: int, cxid: int, body: bytes) -> None:
         """Forward an observer's sync to the leader."""
         self.feed.sync(handler.outbox, handler.owner, session, cxid, body)
 
-    def ping_answered(self, handler: JoinedLearner) -> None:
+    def ping_answered(self, handler: LearnerHandler) -> None:
         """Do nothing: observers confirm no leader."""
 
-    def revalidate(self, handler: JoinedLearner, session: int, timeout_ms: int) -> None:
+    def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Forward an observer's session revalidation to the leader."""
         self.feed.revalidate(partial(handler.reconnects.answer, session), handler.owner, session, timeout_ms)
 

@@ -1,12 +1,13 @@
 """Brings learners up to date, and joins them to the broadcast (quorum-protocol §9, §10; ZooKeeper: LearnerHandler).
 
-``Leading`` (``peer/leading.py``) creates a ``LearnerSync`` with its service, and each learner's task calls
+``Leading`` (``peer/leader/leading.py``) creates a ``LearnerSync`` with its service, and each learner's task calls
 ``synchronize``. Clients continue to write meanwhile, yet the learner must receive every transaction exactly once:
 
 1. Read the log on disk, if the learner needs older transactions than those in memory (``disk_records``).
 2. Wait until every proposal that the learner may have logged is committed and applied.
 3. Choose DIFF, TRUNC or SNAP (``plan_history``), and without yielding start to queue all later proposals.
-4. Send the history (``peer/history_sender.py``). If the queue has filled up meanwhile, send its contents from the log.
+4. Send the history (``peer/learner_master/history_sender.py``). If the queue has filled up meanwhile, send its contents
+   from the log.
 
 Observer masters and history transfers plan with the same two functions. ``zab/sync_plan.py`` makes the decisions.
 """
@@ -20,10 +21,10 @@ import trio
 
 from trioquorum.config import Settings
 from trioquorum.errors import LinkClosed, StorageError
-from trioquorum.peer.client_gate import wait_idle
+from trioquorum.peer.clients.slices import wait_idle
 from trioquorum.peer.context import PeerContext
-from trioquorum.peer.history_sender import TXNS_PER_CHECKPOINT
-from trioquorum.peer.learner_master import JoinedLearner, LearnerPort
+from trioquorum.peer.learner_master.handler import LearnerHandler, LearnerPort
+from trioquorum.peer.learner_master.history_sender import TXNS_PER_CHECKPOINT
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.storage.database import Database
 from trioquorum.wire.quorum import PACKET_BYTES
@@ -47,7 +48,7 @@ class LearnerSync:
         self._diff_syncs = SyncThrottle(config.diff_syncs_max)
         self._commits = trio.lowlevel.ParkingLot()
 
-    async def synchronize(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def synchronize(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Send a learner the committed history, and queue all later proposals in its outbox (§9, §10)."""
         db, config = self._context.db, self._context.config
         disk = await disk_records(db, config, learner_zxid, handler.frame_bytes_max)
@@ -68,7 +69,7 @@ class LearnerSync:
                 forward_after(last_seen_zxid=db.last_zxid)
                 await handler.history.send_backlog(cursor)
 
-    async def _wait_until_synchronizable(self, handler: JoinedLearner, learner_zxid: int) -> None:
+    async def _wait_until_synchronizable(self, handler: LearnerHandler, learner_zxid: int) -> None:
         """Wait until every proposal that the learner may have logged is committed (§27) and applied.
 
         Raises:

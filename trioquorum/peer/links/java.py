@@ -4,7 +4,7 @@ An ensemble may mix both kinds, and either may replace the other at any time. So
 first bytes of each link reveal it, and ``PeerDialects`` remembers each peer's last dialect. Elections and roles see
 only native frames.
 
-- Election links (quorum-protocol §3): ``peer/election_links.py`` wraps each with ``wrap_inbound`` or ``wrap_outbound``.
+- Election links (quorum-protocol §3): ``peer/election/mesh.py`` wraps each with ``wrap_inbound`` or ``wrap_outbound``.
   If a peer does not understand the initial message, the next dial tries the other dialect.
 - Links between leader and learner (§2): ``wrap_master_link`` uses the master's dialect from the election,
   ``from_learner`` the learner's first bytes. ``JavaLink`` then translates with ``wire/java.py``.
@@ -21,8 +21,8 @@ import trio
 
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.limits import Limits
-from trioquorum.peer.mesh_peer import MeshPeer
-from trioquorum.peer.sasl import PeerAuthenticator, read_exactly
+from trioquorum.peer.links.mesh_peer import MeshPeer
+from trioquorum.peer.links.sasl import PeerAuthenticator, read_exactly
 from trioquorum.pipeline.leader import LeaderService
 from trioquorum.pipeline.service import Service
 from trioquorum.transport import Address, ByteLink, Link

@@ -1,4 +1,4 @@
-"""The state of the election link to one peer, which ``peer/election_links.py`` drives."""
+"""The state of the election link to one peer, which ``peer/election/mesh.py`` drives."""
 
 from typing import Final
 

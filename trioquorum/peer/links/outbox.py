@@ -12,7 +12,7 @@ import trio
 
 from trioquorum.errors import LinkClosed, LocalProtocolError
 from trioquorum.limits import Limits
-from trioquorum.peer.frame_queue import OVERFLOW_REASON, FrameQueue
+from trioquorum.peer.links.frame_queue import OVERFLOW_REASON, FrameQueue
 from trioquorum.transport import GatheringLink, Link, NowaitLink
 
 SEND_BATCH_BYTES: Final = 64 << 10

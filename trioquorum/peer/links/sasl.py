@@ -1,7 +1,7 @@
 """SASL DIGEST-MD5 between peers, like ZooKeeper's SaslQuorumAuthLearner and SaslQuorumAuthServer.
 
 The exchange is the first traffic on a quorum link, and follows the initial message on an election link. The connecting
-peer calls ``prove`` and the accepting peer ``check``; authentication is mutual. ``peer/java.py`` calls
+peer calls ``prove`` and the accepting peer ``check``; authentication is mutual. ``peer/links/java.py`` calls
 both, since it reads the first bytes of every link. ``wire/sasl.py`` defines the packets.
 
 Authenticating and requiring authentication are separate settings, so that SASL can be enabled in a rolling restart. A

@@ -1,8 +1,8 @@
 """Keeps the operator's configuration files in sync with the membership, or warns that they are stale.
 
 A server that loses its data directory starts from these files alone. If they list voters that have since been replaced,
-it can elect a second leader (quorum-protocol §19). ``peer/members.py`` therefore calls ``update`` for every change,
-before the change is acknowledged or announced.
+it can elect a second leader (quorum-protocol §19). ``peer/membership/members.py`` therefore calls ``update`` for every
+change, before the change is acknowledged or announced.
 
 The data directory holds the authoritative membership, so a file that cannot be written does not stop the server. The
 write is retried until it succeeds.

@@ -1,7 +1,7 @@
 """A peer's view of the ensemble's membership, and the propagation of changes to it (quorum-protocol §5.1, §19).
 
-``Members`` tells the rest of ``peer/`` who votes; ``peer/addresses.py`` derives each peer's address from that. The
-answer comes from several places, and it knows which one overrides which:
+``Members`` tells the rest of ``peer/`` who votes; ``peer/membership/addresses.py`` derives each peer's address from
+that. The answer comes from several places, and it knows which one overrides which:
 
 - ``committed``: the configuration in force. Until a reconfiguration is committed it is what the operator wrote;
 - ``last_seen``: a newer one that was proposed and may already be committed. Until that is known both count;
@@ -12,12 +12,13 @@ Only a reconfiguration is stored as the first two (``zab/membership.py``), and o
 other list by which a leader counts is recorded as the third.
 
 One instance outlives all roles of a peer. The leader's role calls ``propose`` and ``activate``, the learner's role
-these and ``adopt``; ``peer/electing.py`` passes on the configurations that come with votes (``on_vote_config``,
+these and ``adopt``; ``peer/election/driver.py`` passes on the configurations that come with votes (``on_vote_config``,
 ``on_vote_list``).
 
-Each change goes the same way: it is written to disk first (``storage/epochs.py``, ``peer/dynamic_file.py``). Then
-``_propagate`` updates the election links, the election itself and the client ports. Last, the caller learns whether its
-role ends. In another order, a crash could leave a peer that has voted by a configuration that it does not remember.
+Each change goes the same way: it is written to disk first (``storage/epochs.py``, ``peer/membership/dynamic_file.py``).
+Then ``_propagate`` updates the election links, the election itself and the client ports. Last, the caller learns
+whether its role ends. In another order, a crash could leave a peer that has voted by a configuration that it does not
+remember.
 
 A role does not look at the result itself: ``zab/reconfig.py: outcome`` decides. If a leader is named, ``Succession``
 keeps it for the next role, which then needs no election.
@@ -38,10 +39,10 @@ from trioquorum.events import (
     MembershipChanged,
     MembershipProposed,
 )
-from trioquorum.peer.addresses import PeerAddresses
-from trioquorum.peer.dynamic_file import ConfigFiles
-from trioquorum.peer.electing import ElectionDriver
+from trioquorum.peer.election.driver import ElectionDriver
 from trioquorum.peer.leadership import Succession
+from trioquorum.peer.membership.addresses import PeerAddresses
+from trioquorum.peer.membership.dynamic_file import ConfigFiles
 from trioquorum.server.client_ports import ClientPorts
 from trioquorum.storage.epochs import Membership
 from trioquorum.storage.provenance import Origin

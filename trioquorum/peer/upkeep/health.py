@@ -7,7 +7,7 @@ so only time in which the loop used no CPU counts. The rest of the delay is repo
 The same task checks the log's last fsync. One fast fsync shows that the disk is healthy.
 
 None of this runs on the request path. ``zab/leader_placement.py`` decides when stalls count, and
-``peer/leader_monitor.py`` acts on them in a leader. A follower reports them when asked whether it could lead.
+``peer/leader/monitor.py`` acts on them in a leader. A follower reports them when asked whether it could lead.
 """
 
 from collections import deque

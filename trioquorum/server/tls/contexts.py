@@ -1,7 +1,7 @@
 """TLS contexts (ZooKeeper's ``X509Util``) and host name verification (``ZKTrustManager``).
 
 Contexts are built from PEM files or Java key stores, and ``Certificates`` rebuilds them when the files change. They are
-used for client ports, and by ``peer/tls.py`` between peers.
+used for client ports, and by ``peer/links/tls.py`` between peers.
 """
 
 import math

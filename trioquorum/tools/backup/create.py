@@ -28,8 +28,8 @@ from trioquorum.errors import (
 )
 from trioquorum.events import Events
 from trioquorum.offline.logs import unexpected_loss
-from trioquorum.peer.sasl import PeerAuthenticator
-from trioquorum.peer.tls import with_credentials
+from trioquorum.peer.links.sasl import PeerAuthenticator
+from trioquorum.peer.links.tls import with_credentials
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.layout import find_layout
