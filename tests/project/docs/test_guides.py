@@ -90,7 +90,6 @@ def test_every_page_of_this_file_has_a_test():
         ("ops/docs/client.md", ["basics.py", "sale.py"]),
         ("ops/docs/async.md", ["async_lock.py"]),
         ("ops/docs/errors.md", ["retry.py"]),
-        ("ops/docs/recipes.md", ["export.py"]),
     ],
 )
 def test_programs_print_what_is_shown(reader, page, programs):
@@ -107,8 +106,9 @@ def test_exception_table_names_real_classes():
 
 
 def test_lock(reader, zookeeper, client):
-    (two_copies,) = reader.open("ops/docs/tasks/lock.md", "report.py")
-    reader.finish(*two_copies)
+    two_copies, first_export, second_export = reader.open("ops/docs/tasks/lock.md", "report.py", "export.py")
+    for command in (two_copies, first_export, second_export):
+        reader.finish(*command)
 
     reader.edit("report.py", "time.sleep(1)", "handle.sleep(100)")
     holder = reader.launch("python report.py", "writing page 1")
