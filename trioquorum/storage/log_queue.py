@@ -66,8 +66,14 @@ class LogQueue:
         self.appended = 0
         self.appended_bytes = 0
         self.on_flushed: Callable[[int], None] = _ignore
+        """Called after every flush. Each role sets it through ``PeerContext.watching_flushes``.
+
+        It is ``Leading._logged`` on a leader, ``LearnerEffects.flushed`` on a learner, and ``LeaderService.logged`` on
+        a standalone server.
+        """
         self.awaited = False
         self.on_next_append: Callable[[], object] | None = None
+        """Called after the next append, and then reset. ``LogWriter.wait_for_append`` sets it to wake its callers."""
         self.batch_zxid = 0
         self.nowait: NowaitWriter | None = None
         """The non-blocking writer, while it is active."""

@@ -24,6 +24,7 @@ class FrameQueue:
         self.frames: deque[bytes] = deque()
         self.overflowed = False
         self.send_nowait: Callable[[bytes], int | None] | None = None
+        """``LinkOutbox.send_to`` sets this callback while it waits for frames."""
         self.filled = trio.Event()
         self.stuck = trio.CancelScope()
         self._bytes = 0
