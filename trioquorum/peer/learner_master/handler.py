@@ -373,7 +373,7 @@ class LearnerPort:
         self.locked_out_epoch = 0
         """The highest acceptedEpoch of a member that could not join this epoch."""
         self.on_serving: Callable[[LearnerHandler], None] = lambda _: None
-        """Called once a learner has been sent UPTODATE. A leader may set it to ``Leading._include_in_round``."""
+        """Called once a learner has been sent UPTODATE. ``Leading._begin_moves`` sets it to ``_include_in_round``."""
         self._master = master
         self._unidentified: dict[LearnerHandler, None] = {}
         self._accepting = trio.CancelScope()
