@@ -16,10 +16,10 @@ from trioquorum_transports.memory import MemoryNetwork
 
 
 async def test_request_observer_receives_every_request_and_the_zxid_of_an_answered_write(autojump_clock):
-    asked, answered = [], []
+    requests, replies = [], []
     observer = SimpleNamespace(
-        asked=lambda _client, op, _payload: asked.append(op),
-        answered=lambda _client, op, _payload, zxid, _since, _now: answered.append((op, zxid)),
+        on_request=lambda _client, op, _payload: requests.append(op),
+        on_reply=lambda _client, op, _payload, zxid, _since, _now: replies.append((op, zxid)),
     )
     async with open_ensemble(MemoryNetwork(), peers=1, flush_latency_s=0.1, start=False) as ensemble:
         await start_leader(ensemble, lambda service: service.options.observers.append(observer))
@@ -27,8 +27,8 @@ async def test_request_observer_receives_every_request_and_the_zxid_of_an_answer
             await client.send(create(1, "/a"), exists(2, "/a"))
             created = await client.reply()
             await client.reply()
-    assert asked == [Op.CREATE, Op.EXISTS]
-    assert answered == [(Op.CREATE, created.zxid), (Op.EXISTS, 0)]
+    assert requests == [Op.CREATE, Op.EXISTS]
+    assert replies == [(Op.CREATE, created.zxid), (Op.EXISTS, 0)]
 
 
 async def test_connection_is_closed_when_its_local_session_expires(autojump_clock):
