@@ -42,23 +42,14 @@ class _Parameter:
     """An option or a positional argument, with the values that the command line gives it."""
 
     def __init__(self, parameter: inspect.Parameter) -> None:
-        _require(get_origin(parameter.annotation) is Annotated)
-        kind, info, *more = get_args(parameter.annotation)
-        _require(not more and type(info) in _DEFAULT_SETTINGS)
-        defaults = _DEFAULT_SETTINGS[type(info)]
-        _require(all(key in _KNOWN_SETTINGS or value == defaults[key] for key, value in vars(info).items()))
-        if get_origin(kind) in (Union, UnionType) and get_args(kind)[1:] == (NoneType,):
-            kind = get_args(kind)[0]
+        kind, info = _split_annotation(parameter.annotation)
+        _require(_has_only_known_settings(info))
         self.name = parameter.name
         self.is_list = get_origin(kind) is list
         self.kind = get_args(kind)[0] if self.is_list else kind
-        self.spellings: list[str] = []
+        self.spellings = _find_spellings(self.name, info) if isinstance(info, OptionInfo) else []
         self.values: list[object] = []
         self._info, self._default = info, parameter.default
-        if isinstance(info, OptionInfo):  # Inside ``Annotated``, the first spelling takes the position of the default.
-            named = [each for each in (info.default, *(info.param_decls or ())) if isinstance(each, str)]
-            self.spellings = named or [f"--{self.name.replace('_', '-')}"]
-            _require(not any("/" in each for each in named))
         if self.kind is bool:
             _require(self._default is False)
 
@@ -88,6 +79,35 @@ class _Parameter:
             return value
         _require(len(inspect.signature(self._info.callback).parameters) == 1)
         return self._info.callback(value)
+
+
+def _split_annotation(annotation: object) -> tuple[Any, OptionInfo | ArgumentInfo]:
+    """Return the type and the Typer declaration in ``Annotated[int | None, typer.Option(...)]``, without ``None``."""
+    _require(get_origin(annotation) is Annotated)
+    kind, info, *more = get_args(annotation)
+    _require(not more and type(info) in _DEFAULT_SETTINGS)
+    is_optional = get_origin(kind) in (Union, UnionType) and get_args(kind)[1:] == (NoneType,)
+    return get_args(kind)[0] if is_optional else kind, info
+
+
+def _has_only_known_settings(info: OptionInfo | ArgumentInfo) -> bool:
+    """Return whether each setting of a Typer declaration is known to this module, or still has its default value.
+
+    Typer stores every keyword of ``typer.Option`` and ``typer.Argument`` as an attribute of the declaration.
+    """
+    defaults = _DEFAULT_SETTINGS[type(info)]
+    return all(key in _KNOWN_SETTINGS or value == defaults[key] for key, value in vars(info).items())
+
+
+def _find_spellings(name: str, info: OptionInfo) -> list[str]:
+    """Return the spellings of the option for the parameter ``name``, such as ``--recursive`` and ``-r``.
+
+    Inside ``Annotated``, Typer stores the first spelling as ``default``, and the others as ``param_decls``. If there
+    are none, it derives one from the parameter's name.
+    """
+    declared = [each for each in (info.default, *(info.param_decls or ())) if isinstance(each, str)]
+    _require(not any("/" in each for each in declared))  # Pairs such as ``--color/--no-color`` are left to Typer.
+    return declared or [f"--{name.replace('_', '-')}"]
 
 
 def _assign_words(parameters: Sequence[_Parameter], words: Sequence[str]) -> None:

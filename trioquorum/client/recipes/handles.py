@@ -23,17 +23,23 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _accept_place(init: Callable[P, None]) -> Callable[P, None]:
-    """Let ``LockHandle.__init__`` accept the arguments of ``Holding(place, path=None)`` of development versions."""
+def _accept_holding_keywords(init: Callable[P, None]) -> Callable[P, None]:
+    """Let ``LockHandle.__init__`` also accept the keywords of ``Holding(place, path=None)``.
 
-    def translate(place: LockHandle, path: str | None = None) -> tuple[LockHandle, str | None]:
+    ``Holding`` is now an alias of ``LockHandle``, but older programs call it to copy the handle ``place``, optionally
+    under another ``path``. The constructor accepts these two arguments by position, so this decorator converts the
+    keywords to positions. They stay out of the documented signature, where ``path`` is the first parameter.
+    """
+
+    def to_positional(place: LockHandle, path: str | None = None) -> tuple[LockHandle, str | None]:
         return place, path
 
     @wraps(init)
-    def call(self: LockHandle, /, *args: Any, **options: Any) -> None:
-        if "place" in options or (args and "path" in options):
-            args, options = translate(*args, **options), {}
-        cast("Callable[..., None]", init)(self, *args, **options)
+    def call(self: LockHandle, /, *args: Any, **keywords: Any) -> None:
+        has_holding_keywords = "place" in keywords or (args and "path" in keywords)
+        if has_holding_keywords:
+            args, keywords = to_positional(*args, **keywords), {}
+        cast("Callable[..., None]", init)(self, *args, **keywords)
 
     return cast("Callable[P, None]", call)
 
@@ -51,13 +57,13 @@ class LockHandle:
     fencing_token: int
     """A number that is higher than that of every earlier holder."""
 
-    @_accept_place
+    @_accept_holding_keywords
     def __init__(self, path: str | LockHandle, token: int | str | None = None) -> None:
         self._hold: Hold | None = None
         self._lost = Latch()
         if isinstance(path, str):
             self.path = path
-        else:  # ``Holding(place, path)`` of development versions
+        else:  # ``Holding(place, path)``: the first argument is a handle to copy, and the second is its new path.
             self.path = str(token or path.path)
             self._hold, token = path._hold, path.fencing_token
         if not isinstance(token, int):

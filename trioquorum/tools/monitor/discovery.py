@@ -128,7 +128,11 @@ async def find_admin_ports(targets: Sequence[Target], tls: ssl.SSLContext | None
         for client in clients:
             nursery.start_soon(find, client, name="find admin port")
     problems += [f"{describe_peer(peer)}: no admin port was found" for at, peer in clients.items() if at not in found]
-    return list(dict(found[client] for client in reversed(clients) if client in found).values())[::-1], problems
+    urls: dict[str, str] = {}
+    for instance, url in (found[client] for client in clients if client in found):
+        # A server with several client addresses is listed once: with its first URL, in the position of its last.
+        urls[instance] = urls.pop(instance, url)
+    return list(urls.values()), problems
 
 
 async def find_admin_port(
