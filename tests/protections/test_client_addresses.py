@@ -244,7 +244,10 @@ def cell(scheme, tmp_path, caplog, monkeypatch):
 @pytest.mark.completeness
 def test_every_setting_and_entry_point_is_covered():
     classified = [*PROTECTIONS, *" ".join(OTHER_SETTINGS.values()).split()]
-    assert sorted(classified) == sorted([*Settings.__struct_fields__, *TABLES, "file permissions"])
+    existing = [*Settings.__struct_fields__, *TABLES, "file permissions"]
+    missing = sorted(set(existing) - set(classified))
+    assert not missing, f"list {missing} in PROTECTIONS if it protects a client address, or else in OTHER_SETTINGS"
+    assert sorted(classified) == sorted(existing), "PROTECTIONS and OTHER_SETTINGS list an unknown or repeated name"
     assert {name for name in trioquorum.__all__ if callable(getattr(trioquorum, name))} <= ENTRY_POINTS.keys()
 
 

@@ -36,8 +36,14 @@ from trioquorum.wire.txn import decode_txn
 from trioquorum.zab.gaps import Gap
 
 E1 = 1 << 32
+
+# Each term has a label, which is part of the paths that it writes. A tree therefore shows which terms it contains.
+COMMON = "old"  # the first term, which all three members have
+MAJORITY = "own"  # the second term of members 1 and 2
+DIVERGENT = "odd"  # the second term of member 3, which has the same epoch but other transactions
+
 LENGTHS = {"shorter": 3, "as long": 5, "longer": 7}
-"""The odd member's number of writes, where the other two have five."""
+"""The divergent member's number of writes, where the other two have five."""
 
 
 async def write(ensemble, label, writes=1):
@@ -70,11 +76,11 @@ def history(*terms):
 
 
 def two_histories(origin, length):
-    """Return the files of the odd member and those of the other two, whose last terms have the same epoch."""
-    odd, others = (history(("old", 2), term) for term in (("odd", LENGTHS[length]), ("own", 5)))
+    """Return the files of the divergent member and those of the other two, whose last terms have the same epoch."""
+    divergent, majority = (history((COMMON, 2), term) for term in ((DIVERGENT, LENGTHS[length]), (MAJORITY, 5)))
     if origin == "ZooKeeper":
-        return without(odd, "origin", "complete"), without(others, "origin", "complete")
-    return odd, others
+        return without(divergent, "origin", "complete"), without(majority, "origin", "complete")
+    return divergent, majority
 
 
 def watch(ensemble, disks, java=()):
@@ -100,13 +106,13 @@ def quarantined(peer):
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("origin", ["volume snapshots", "ZooKeeper"])
 def test_member_with_another_history_never_serves_it(origin, length, role, snapshots, link):
-    odd, others = two_histories(origin, length)
+    divergent, majority = two_histories(origin, length)
 
     async def main():
         voters = 3 if role == "follower" else 2
         settings = Settings(force_snapshot_sync=snapshots)
         async with unchecked_ensemble(voters, observers=3 - voters, settings=settings) as ensemble:
-            disks = [others, others, odd]
+            disks = [majority, majority, divergent]
             if role == "observer":
                 disks = [_without_lists(files) for files in disks]
             checker, member = watch(ensemble, disks, java=(1, 2) if link == "ZooKeeper" else ()), ensemble.peers[3]
@@ -120,11 +126,11 @@ def test_member_with_another_history_never_serves_it(origin, length, role, snaps
             # Over ZooKeeper's protocol, only a log that goes beyond the leader's shows that commits are missing.
             if origin == "volume snapshots" and (link == "native" or length == "longer"):
                 assert events_of(ensemble, HistoryKept)
-                assert (member.established, labels(member)) == (None, {"old", "odd"})
+                assert (member.established, labels(member)) == (None, {COMMON, DIVERGENT})
             else:
                 assert member.established
-                assert labels(member) == {"old", "own", "later"}
-                assert quarantined(member).count(b"-odd-") >= LENGTHS[length]
+                assert labels(member) == {COMMON, MAJORITY, "later"}
+                assert quarantined(member).count(f"-{DIVERGENT}-".encode()) >= LENGTHS[length]
 
     run(0, main)
 
@@ -140,11 +146,11 @@ def _without_lists(files):
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("origin", ["volume snapshots", "ZooKeeper"])
 def test_members_that_start_together_serve_one_history(origin, length):
-    odd, others = two_histories(origin, length)
+    divergent, majority = two_histories(origin, length)
 
     async def main():
         async with unchecked_ensemble() as ensemble:
-            checker = watch(ensemble, [others, others, odd])
+            checker = watch(ensemble, [majority, majority, divergent])
             await ensemble.start()
             await trio.sleep(60)
             await write(ensemble, "later")
@@ -158,8 +164,8 @@ def test_members_that_start_together_serve_one_history(origin, length):
 
 
 def test_recover_does_not_compare_the_zxids_of_two_terms_with_one_epoch():
-    odd, others = two_histories("volume snapshots", "longer")
-    with directory_with(odd) as a, directory_with(others) as b, pytest.raises(StorageError, match="in epoch 2"):
+    divergent, majority = two_histories("volume snapshots", "longer")
+    with directory_with(divergent) as a, directory_with(majority) as b, pytest.raises(StorageError, match="in epoch 2"):
         trio.run(restoring.plan_recovery, [a, b])
 
 
@@ -191,11 +197,11 @@ def at_each_write(disks, check):
 @pytest.mark.parametrize("length", sample(LENGTHS, long=1))
 def test_repair_interrupted_at_each_write(length):
     def check(member):
-        assert labels(member) == {"old", "own"}
-        assert all(b"-odd-%d." % number in quarantined(member) for number in range(LENGTHS[length]))
+        assert labels(member) == {COMMON, MAJORITY}
+        assert all(f"-{DIVERGENT}-{number}.".encode() in quarantined(member) for number in range(LENGTHS[length]))
 
-    odd, others = two_histories("ZooKeeper", length)
-    at_each_write([others, others, odd], check)
+    divergent, majority = two_histories("ZooKeeper", length)
+    at_each_write([majority, majority, divergent], check)
 
 
 @pytest.mark.slow
@@ -204,17 +210,17 @@ def test_id_of_a_term_without_transactions_causes_no_refusal_after_a_crash():
 
     async def serve_without_writes():
         async with unchecked_ensemble() as ensemble:
-            watch(ensemble, [history(("old", 2))] * 3)
+            watch(ensemble, [history((COMMON, 2))] * 3)
             await ensemble.start()
             await ensemble.wait_serving()
             await trio.sleep(3)
             return files_of(ensemble.peers[1])
 
     def check(member):
-        assert labels(member) == {"old", "own"}
+        assert labels(member) == {COMMON, MAJORITY}
 
-    others = history(("old", 2), ("own", 5))
-    at_each_write([others, others, run(0, serve_without_writes)], check)
+    majority = history((COMMON, 2), (MAJORITY, 5))
+    at_each_write([majority, majority, run(0, serve_without_writes)], check)
 
 
 @pytest.mark.slow
@@ -377,7 +383,7 @@ def test_large_foreign_tree_is_replaced_and_kept_despite_a_crash(znodes, monkeyp
 
 
 def test_origin_of_an_earlier_version_has_no_term_ids():
-    files = history(("old", 2))
+    files = history((COMMON, 2))
     earlier = msgspec.json.decode(files["origin"]) | {"gaps": [[0, E1, False]], "branch": 7}
     db = trio.run(load, MemoryDisk(files | {"origin": msgspec.json.encode(earlier)}))
     assert (db.origin.gaps, db.completeness.loss) == ((Gap(0, E1),), None)
