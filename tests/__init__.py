@@ -11,7 +11,7 @@
 ``kit/``
     Code that several directories share, and this suite's pytest ``plugins``.
 ``project/``
-    The build, lint and CI scripts, the manual (``docs``), the protocol's ``coverage``, and the ``bench`` harness.
+    The build, lint and CI scripts, the manual (``docs``), the simulator's ``coverage``, and the ``bench`` harness.
 ``protections/``
     Logins, TLS, the audit log, four-letter words and file permissions, crossed with every address and way of starting.
 ``protocol/``

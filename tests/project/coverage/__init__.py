@@ -1,1 +1,1 @@
-"""The reports of ``ops/ci/coverage``."""
+"""The report of ``ops/ci/coverage``."""

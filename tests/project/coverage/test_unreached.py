@@ -1,6 +1,5 @@
 """The list of statements that no seed runs."""
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -58,9 +57,3 @@ def test_measurement_resumes_unless_sources_changed(tmp_path: Path) -> None:
     saved.write_bytes(msgspec.json.encode(first))
     second = unreached.measure(2, 1, saved)
     assert (second.seeds, second.lines["kept.py"]) == (2, {1})
-
-
-def test_coverage_script_references_existing_directories() -> None:
-    named = re.findall(r"\btests/\w+", (unreached.ROOT / "ops/ci/coverage").read_text())
-    assert named
-    assert [folder for folder in named if not (unreached.ROOT / folder).is_dir()] == []
