@@ -1,0 +1,1 @@
+"""Programs that use the unmodified Go client, go-zookeeper/zk, in the version that ``go.sum`` pins."""
