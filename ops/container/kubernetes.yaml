@@ -1,5 +1,5 @@
 # Three peers, each with a disk of its own: kubectl apply -f ops/container/kubernetes.yaml
-# Clients connect to zookeeper-0.zookeeper-peers:2181,zookeeper-1.zookeeper-peers:2181,zookeeper-2.zookeeper-peers:2181
+# Clients connect to zookeeper-0:2181,zookeeper-1:2181,zookeeper-2:2181
 # Warning: `kubectl delete -f` also deletes the backups; see the PersistentVolumeClaim below.
 apiVersion: v1
 kind: Service
@@ -7,6 +7,31 @@ kind: Service
 metadata: {name: zookeeper}
 spec:
   selector: {app: zookeeper}
+  ports: [{name: client, port: 2181}]
+---
+apiVersion: v1
+kind: Service
+# Each pod needs a Service like this one, whose IP address stays the same when the pod is replaced.
+metadata: {name: zookeeper-0}
+spec:
+  publishNotReadyAddresses: true # After an election, sessions can expire before the next readiness probe.
+  selector: {statefulset.kubernetes.io/pod-name: zookeeper-0}
+  ports: [{name: client, port: 2181}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: zookeeper-1}
+spec:
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: zookeeper-1}
+  ports: [{name: client, port: 2181}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: zookeeper-2}
+spec:
+  publishNotReadyAddresses: true
+  selector: {statefulset.kubernetes.io/pod-name: zookeeper-2}
   ports: [{name: client, port: 2181}]
 ---
 apiVersion: v1
@@ -76,6 +101,9 @@ spec:
           # Asks this server alone; `trioquorum status` would ask all, for a second of a core each time.
           readinessProbe:
             httpGet: {path: /ready, port: 8080}
+            # The other servers cannot reach a new pod while DNS caches hold its predecessor's address, so the next pod
+            # must not stop before then. Unlike minReadySeconds, this delay also applies when nodes are drained.
+            initialDelaySeconds: 30
             periodSeconds: 10
             timeoutSeconds: 5
           volumeMounts:

@@ -312,7 +312,13 @@ def test_entrypoint_refuses_an_empty_variable(tmp_path, name):
 
 
 @pytest.mark.parametrize("file", ["docs/containers.md", "container/kubernetes.yaml"])
-def test_kubernetes_clients_are_given_every_server(file):
-    names = re.findall(r"server\.\d+=([\w.-]+):", (OPS / "container/kubernetes.yaml").read_text())
-    assert len(names) == 3
-    assert ",".join(f"{name}:2181" for name in names) in (OPS / file).read_text()
+def test_kubernetes_clients_are_given_a_stable_address_for_every_server(file):
+    manifest = (OPS / "container/kubernetes.yaml").read_text()
+    pods = re.findall(r"server\.\d+=([\w-]+)\.", manifest)
+    assert len(pods) == 3
+    assert ",".join(f"{pod}:2181" for pod in pods) in (OPS / file).read_text()
+    for pod in pods:
+        (service,) = (part for part in manifest.split("\n---\n") if f"metadata: {{name: {pod}}}" in part)
+        assert f"selector: {{statefulset.kubernetes.io/pod-name: {pod}}}" in service
+        assert "publishNotReadyAddresses: true" in service
+        assert "clusterIP" not in service

@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.compatibility.interop.containers import cluster, compose, images, manifests, sandbox, units
+from tests.compatibility.interop.containers import cluster, compose, images, locks, manifests, sandbox, units
 from tests.compatibility.interop.containers.commands import attempt, report
 
 STAGES = {
@@ -27,6 +27,7 @@ STAGES = {
     "systemd": units.run_units,
     "api-server": manifests.validate_manifests,
     "kubelet": manifests.run_manifests,
+    "locks": locks.hold_locks,
 }
 ONLINE_STAGES = ("images", "programs")
 

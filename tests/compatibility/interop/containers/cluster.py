@@ -96,15 +96,15 @@ class Cluster:
         wait_for("the API server", lambda: self.attempt("get", "--raw=/readyz").returncode == 0)
         self._start_client("kube-controller-manager", "--leader-elect=false", "--secure-port=0")
 
-    def start_node(self):
-        """Start the scheduler, containerd, the kubelet, kube-proxy and CoreDNS, and load the images."""
+    def start_node(self, *image_names):
+        """Start the scheduler, containerd, the kubelet, kube-proxy and CoreDNS, and load the given images."""
         self._start_client("kube-scheduler", "--leader-elect=false", "--secure-port=0")
         # The kubelet has fixed paths below these directories, and shares its mounts with the containers.
         for directory in ("/var/lib", "/var/log"):
             run("mount", "-t", "tmpfs", "tmpfs", directory)
         run("mount", "--make-rshared", "/")
         run("hostname", NODE)
-        self._start_containerd()
+        self._start_containerd(image_names)
         self._start_kubelet()
         # Without any route, a connection to a Service would fail before kube-proxy's rules could redirect it.
         run("ip", "route", "add", SERVICE_NETWORK, "dev", "lo", "src", HOST_ADDRESS)
@@ -133,7 +133,15 @@ class Cluster:
             volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": directory.name}}
             self.run("create", "--filename=-", stdin=json.dumps(volume | {"spec": spec}))
 
-    def _start_containerd(self):
+    def isolate_pod(self, name, scope):
+        """Drop all packets of a pod. As after the failure of a node, Kubernetes still routes connections to it."""
+        (container,) = self.get("pod", name, scope)["status"]["containerStatuses"]
+        tasks = dict(line.split()[:2] for line in run("ctr", "--namespace=k8s.io", "tasks", "list").splitlines())
+        pid = tasks[container["containerID"].removeprefix("containerd://")]
+        rules = "*filter\n:INPUT DROP\n:OUTPUT DROP\nCOMMIT\n"
+        run("nsenter", f"--target={pid}", "--net", "iptables-restore", stdin=rules)
+
+    def _start_containerd(self, image_names):
         addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}
         bridge = {"type": "bridge", "bridge": "pods", "isGateway": True, "hairpinMode": True, "ipam": addresses}
         (self._scratch / "cni").mkdir()
@@ -154,7 +162,7 @@ class Cluster:
         shutil.copy(shutil.which("catatonit"), pause)
         images.import_directory(pause, PAUSE_IMAGE, 'ENTRYPOINT ["/catatonit", "-P"]')
         archive = self._scratch / "images.tar"
-        run("podman", "save", "--multi-image-archive", "--output", archive, PAUSE_IMAGE, images.SERVER, images.APP)
+        run("podman", "save", "--multi-image-archive", "--output", archive, PAUSE_IMAGE, *image_names)
         run("ctr", "--namespace=k8s.io", "images", "import", archive, timeout_s=images.BUILD_TIMEOUT_S)
         archive.unlink()
 

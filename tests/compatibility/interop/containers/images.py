@@ -4,7 +4,10 @@ import re
 import shutil
 from pathlib import Path
 
+import kazoo
+
 from tests.compatibility.interop.containers.commands import attempt, report, require, run
+from tests.compatibility.interop.go_client.programs import build_program
 from tests.project.docs.pages import ROOT, all_blocks
 
 CONTAINERFILE = ROOT / "ops/container/Containerfile"
@@ -12,6 +15,7 @@ CONTAINERFILE = ROOT / "ops/container/Containerfile"
 SERVER = "localhost/trioquorum"
 SYSTEMD = "localhost/trioquorum-systemd"
 APP = "localhost/app"
+HOLDERS = "localhost/holders"
 APP_SECRET = "the secret of the campaign"
 
 DEBIAN_RELEASE = "trixie"
@@ -62,6 +66,15 @@ def build_app_image(scratch):
     (context / "service.py").write_text(read_manual_file("cluster.md", "service.py"))
     steps = 'WORKDIR /app\nCOPY service.py .\nCMD ["python", "service.py"]\n'
     _build_on_base(APP, context, INSTALLATION + steps)
+
+
+def build_holders_image(scratch):
+    """Build the image ``holders``, with a program that holds locks for each of three clients."""
+    context = scratch / "holders-image"
+    shutil.copytree(Path(kazoo.__file__).parent, context / "kazoo")
+    shutil.copy(Path(__file__).with_name("holder.py"), context)
+    build_program("holder", context)
+    _build_on_base(HOLDERS, context, INSTALLATION + "WORKDIR /holders\nCOPY . .\n")
 
 
 def _build_on_base(name, context, steps):

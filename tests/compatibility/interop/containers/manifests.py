@@ -29,7 +29,7 @@ class Manifest(NamedTuple):
 def read_manifests():
     return (
         Manifest("zookeeper", (ROOT / "ops/container/kubernetes.yaml").read_text(), 2181, None),
-        Manifest("app", images.read_manual_file("cluster-deployment.md", "app.yaml"), 2888, images.APP_SECRET),
+        Manifest("app", (ROOT / "ops/container/embedded/app.yaml").read_text(), 2888, images.APP_SECRET),
     )
 
 
@@ -38,7 +38,7 @@ def validate_manifests(cache, scratch):
     cluster = Cluster(cache, scratch)
     cluster.start_control_plane()
     for manifest in read_manifests():
-        _apply(cluster, manifest)
+        apply_manifest(cluster, manifest)
         report(f"{manifest.name}: the manifest is valid, and its pods are admitted at the restricted level")
         for right, wrong, complaint in (
             ("podManagementPolicy", "podManagementPolizy", "unknown field"),
@@ -59,11 +59,11 @@ def run_manifests(cache, scratch):
     images.build_app_image(scratch)
     cluster = Cluster(cache, scratch)
     cluster.start_control_plane()
-    cluster.start_node()
+    cluster.start_node(images.SERVER, images.APP)
     try:
         for manifest in read_manifests():
             cluster.add_volumes(REPLICAS + manifest.text.count("kind: PersistentVolumeClaim"))
-            _apply(cluster, manifest)
+            apply_manifest(cluster, manifest)
             _disrupt(cluster, manifest)
             if manifest.name == "zookeeper":
                 _back_up_and_restore(cluster, manifest)
@@ -76,7 +76,7 @@ def _apply_command(manifest):
     return "apply", manifest.scope, "--validate=strict", "--warnings-as-errors", "--filename=-"
 
 
-def _apply(cluster, manifest):
+def apply_manifest(cluster, manifest):
     """Apply a manifest in a new namespace that enforces the ``restricted`` level, and wait until its pods exist."""
     cluster.run("create", "namespace", manifest.name)
     levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
@@ -92,46 +92,55 @@ def _server_pods(cluster, manifest):
     return cluster.get("pods", manifest.scope, "--selector=statefulset.kubernetes.io/pod-name")["items"]
 
 
+class PodMonitor:
+    """Follows the pods of a StatefulSet. ``addresses`` maps the name of each pod to its latest client address."""
+
+    def __init__(self, cluster, manifest):
+        self.addresses = {}
+        self._cluster = cluster
+        self._manifest = manifest
+        self._uids = {}
+
+    def wait_until_replaced(self, pods):
+        """Wait until ``pods`` are new and all pods are ready."""
+        old = {self._uids[pod] for pod in pods}
+        description = f"the pods of {self._manifest.name} to be ready"
+        wait_for(description, lambda: self._count_ready(old) == REPLICAS, ROLLOUT_TIMEOUT_S)
+
+    def _count_ready(self, ignored_uids):
+        ready = 0
+        for pod in _server_pods(self._cluster, self._manifest):
+            metadata, status = pod["metadata"], pod["status"]
+            self._uids[metadata["name"]] = metadata["uid"]
+            if "podIP" in status:
+                self.addresses[metadata["name"]] = (status["podIP"], self._manifest.client_port)
+            for container in status.get("containerStatuses", []):
+                require(container["restartCount"] == 0, f"{metadata['name']} has crashed: {container}")
+                ready += container["ready"] and metadata["uid"] not in ignored_uids
+        return ready
+
+
 def _disrupt(cluster, manifest):
     name, scope = manifest.name, manifest.scope
-    addresses, uids = {}, {}
-
-    def wait_until_replaced(pods):
-        """Wait until ``pods`` are new and all pods are ready. Meanwhile, the writers follow the pods' addresses."""
-        old = {uids[pod] for pod in pods}
-
-        def is_done():
-            ready = 0
-            for pod in _server_pods(cluster, manifest):
-                metadata, status = pod["metadata"], pod["status"]
-                uids[metadata["name"]] = metadata["uid"]
-                if "podIP" in status:
-                    addresses[metadata["name"]] = (status["podIP"], manifest.client_port)
-                for container in status.get("containerStatuses", []):
-                    require(container["restartCount"] == 0, f"{metadata['name']} has crashed: {container}")
-                    ready += container["ready"] and metadata["uid"] not in old
-            return ready == REPLICAS
-
-        wait_for(f"the pods of {name} to be ready", is_done, ROLLOUT_TIMEOUT_S)
-
-    wait_until_replaced([])
+    monitor = PodMonitor(cluster, manifest)
+    monitor.wait_until_replaced([])
+    pods, addresses = list(monitor.addresses), monitor.addresses
     if name == "zookeeper":  # The manual's Service is headless, and has no address of its own.
         addresses["service"] = (cluster.get("service", name, scope)["spec"]["clusterIP"], manifest.client_port)
-    pods = list(uids)
     with Workload(addresses, manifest.secret) as workload:
         workload.verify(f"{name}: apply")
 
         cluster.run("rollout", "restart", scope, f"statefulset/{name}")
-        wait_until_replaced(pods)
+        monitor.wait_until_replaced(pods)
         workload.verify(f"{name}: rolling update")
 
         leader = workload.find_leader(pods)
         cluster.run("delete", scope, "pod", leader, "--wait=false")
-        wait_until_replaced([leader])
+        monitor.wait_until_replaced([leader])
         workload.verify(f"{name}: delete the leader's pod")
 
         cluster.run("delete", scope, "pod", *pods, "--wait=false")
-        wait_until_replaced(pods)
+        monitor.wait_until_replaced(pods)
         workload.verify(f"{name}: delete all pods")
 
 
