@@ -21,7 +21,8 @@ use, and explains [refusals](monitoring.md#what-should-i-alert-on). Times are in
 otherwise. A summary `NAME` is exported as `NAME_count`, `NAME_sum`, `NAME_avg`, `NAME_min` and `NAME_max`.
 
 ZooKeeper's diagnostic command `mntr` reports the same metrics with the prefix `zk_`, except those that begin with
-`process_` or `trioquorum_`. It spells the parts of a summary as `zk_cnt_NAME`, `zk_avg_NAME` and so on.
+`process_` or `trioquorum_`. It spells the parts of a summary as `zk_cnt_NAME`, `zk_avg_NAME` and so on. Like
+ZooKeeper, it reports quantiles in whole milliseconds, and so does `/commands/monitor`.
 
 Latency quantiles cover the last 1,000 requests that the server could not answer immediately, such as writes. While a
 server is not serving clients, as during an election, `/metrics` omits some metrics, and `mntr` omits nearly all.

@@ -106,6 +106,28 @@ async def test_servers_report_exactly_the_declared_metrics(autojump_clock):
     }
 
 
+@pytest.mark.parametrize(("peers", "observers"), [(1, 0), (3, 1)])
+async def test_only_means_and_probabilities_have_decimals_in_mntr(autojump_clock, peers, observers):
+    """ZooKeeper prints the same, whether it is fresh or busy; ``interop/test_metric_types.py`` compares the two."""
+    async with open_ensemble(MemoryNetwork(), peers=peers, observers=observers, flush_latency_s=0.0025) as ensemble:
+        await ensemble.wait_serving()
+        mntr = "".join([await read_mntr(ensemble, peer) for peer in ensemble.peers])
+        for peer in ensemble.peers:
+            async with ensemble.client(peer) as client:
+                await client.set("/", b"")
+                mntr += await read_mntr(ensemble, peer)
+    for name, text in re.findall(r"^zk_(\w+)\t(.*)", mntr, re.MULTILINE):
+        if name not in declared(TEXT):
+            has_decimals = name.startswith("avg_") or name.endswith("_probability")
+            assert re.fullmatch(r"\d+\.\d+" if has_decimals else r"-?\d+", text), name
+
+
+def test_quantiles_keep_their_decimals_only_for_prometheus():
+    values = {"updatelatency": Summary(), "p50_updatelatency": 5.723}
+    assert b'updatelatency{quantile="0.5"} 5.723\n' in prometheus(values).body
+    assert repr(flatten(values)["p50_updatelatency"]) == "5"
+
+
 @pytest.mark.completeness
 def test_every_event_metric_is_updated_by_some_event():
     """These metrics are reported as zero from the start, so their presence does not show that anything counts them."""

@@ -40,6 +40,7 @@ SMALL_JVM: Final = ("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "
 Kind = Literal["ours", "java", "java-3.10"]
 
 _DEBIAN_JARS: Final = ("zookeeper.jar", "zookeeper-jute.jar", "slf4j-log4j12.jar", "log4j-1.2.jar")
+_SERVLET_JAR: Final = "servlet-api.jar"  # Without it, ZooKeeper starts no admin server.
 _NETTY: Final = "netty-*[a-z].jar"  # The manifest of zookeeper.jar lists only some of those that TLS needs.
 _LOG4J: Final = """\
 log4j.rootLogger=INFO, OUT
@@ -130,11 +131,13 @@ def java_command(
     jars_in: Path | None = None,
     *,
     jvm: Sequence[str] = SMALL_JVM,
+    has_admin_port: bool = False,
 ) -> list[str]:
     """Return the command that runs ZooKeeper's class ``main``, logging to standard error (``log4j.properties``)."""
     (folder / "log4j.properties").write_text(_LOG4J)
     other = jars_in or os.environ.get(OTHER_JARS)
     jars = [Path(other, "*")] if other else [*(JARS / jar for jar in _DEBIAN_JARS), *sorted(JARS.glob(_NETTY))]
+    jars += [JARS / _SERVLET_JAR] if has_admin_port and not other else []
     options = (f"-D{key}={value}" for key, value in (properties or {}).items())
     return ["java", *jvm, *options, "-cp", ":".join(map(str, (folder, *jars))), main]
 
@@ -258,7 +261,8 @@ class Zookeeper(Server):
         self.program: Sequence[str] = MODULE
         """The Python arguments that start a trioquorum server."""
         self._lines = [f"clientPort={port}", f"clientPortAddress={HOST}", *lines]
-        self._lines += [] if kind == "ours" else ["admin.enableServer=false"]
+        self._has_admin_port = "admin.enableServer=true" in self._lines
+        self._lines += [] if kind == "ours" or self._has_admin_port else ["admin.enableServer=false"]
         self._my_id = my_id
         self._properties = dict(properties or {})
         self._options = list(options)
@@ -272,7 +276,8 @@ class Zookeeper(Server):
             command = serve_command("--config", config, *properties, *self._options, program=self.program)
         else:
             jars = JARS_3_10 if self.kind == "java-3.10" else None
-            command = [*java_command(self.folder, SERVER, self._properties, jars), str(config)]
+            java = java_command(self.folder, SERVER, self._properties, jars, has_admin_port=self._has_admin_port)
+            command = [*java, str(config)]
         self.launch(command, os.environ | checkout_variables())
 
     def wipe(self) -> None:

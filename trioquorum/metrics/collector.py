@@ -23,7 +23,7 @@ from trioquorum.events import (
     StateChanged,
     SyncProgress,
 )
-from trioquorum.metrics.catalog import COUNTER, EVENT_METRICS, SUMMARY, find_metric
+from trioquorum.metrics.catalog import COUNTER, EVENT_METRICS, QUANTILE, SUMMARY, find_metric
 from trioquorum.metrics.refusals import ActiveRefusals
 
 AVERAGE_DIGITS: Final = 4
@@ -181,10 +181,17 @@ class Summary(msgspec.Struct, gc=False):
 
 
 def flatten(numbers: Mapping[str, Any]) -> dict[str, object]:
-    """Expand each summary into its fields under ZooKeeper's names; a nested dict holds one summary per peer."""
+    """Return the values of ``mntr`` and ``/commands/monitor``, with ZooKeeper's names and types.
+
+    Each summary is expanded into its fields; a nested dict holds one summary per peer. Quantiles are truncated to
+    integers. No value may differ in type from ZooKeeper's, because InfluxDB drops a whole point at a type conflict.
+    """
     found: dict[str, object] = {}
     for name, value in numbers.items():
-        if find_metric(name).type != SUMMARY:
+        kind = find_metric(name).type
+        if kind == QUANTILE:
+            found[name] = int(value)
+        elif kind != SUMMARY:
             found[name] = value
         elif isinstance(value, dict):
             for peer, summary in value.items():
