@@ -17,7 +17,9 @@ from trioquorum.admin.task_tree import task_tree
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
+from trioquorum.events import ClientsRefused
 from trioquorum.metrics.collector import Summary, flatten
+from trioquorum.transport import Address
 
 UPGRADE = ("Upgrade: websocket", "Connection: Upgrade", "Sec-WebSocket-Version: 13")
 KEY = "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="
@@ -246,6 +248,22 @@ async def test_connections_and_pages_are_bounded(tmp_path: Path) -> None:
             await trio.testing.wait_all_tasks_blocked()
             assert await answer_of(scene.call()) == (0, "", b"")
             await trio.aclose_forcefully(idle)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("metrics_only", [False, True])
+async def test_full_port_logs_one_warning(tmp_path: Path, metrics_only: bool) -> None:
+    async with trio.open_nursery() as nursery:
+        scene, seen = Scene(tmp_path, nursery, connections_max=1), []
+        if metrics_only:
+            scene.admin.port = scene.admin.metrics_port(Address("tcp", "127.0.0.1", 7000))
+        scene.events.subscribe(seen.append)
+        _idle = scene.call()
+        await trio.testing.wait_all_tasks_blocked()
+        for _ in range(3):
+            assert await answer_of(scene.call()) == (0, "", b"")
+        reason = f"too many connections to the HTTP port {scene.admin.port.settings.port}: the limit is 1"
+        assert seen == [ClientsRefused(address="admin://memory", reason=reason, untold=0)]
         nursery.cancel_scope.cancel()
 
 
