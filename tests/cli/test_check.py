@@ -70,6 +70,13 @@ def test_port_that_java_restricts_to_ipv4_gives_a_warning(check, lines, value, w
     assert (result.exit_code, "IPv6" in result.stderr) == (0, warns)
 
 
+@pytest.mark.parametrize("header", ["[zookeeper]=", "[zookeeper]", "  [main] = "])
+def test_zoo_cfg_with_an_ini_header_is_not_read_as_toml(check, header):
+    result = check(header)
+    assert (result.exit_code, "can be used" in result.stdout) == (0, True), result.output
+    assert header.strip(" =") in result.stderr
+
+
 def test_version_in_a_dynamic_file_is_to_be_removed(check, tmp_path):
     dynamic = tmp_path / "zoo.cfg.dynamic"
     dynamic.write_text("server.1=127.0.0.1:2888:3888\nversion=100000000\n")

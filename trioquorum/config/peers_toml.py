@@ -196,8 +196,13 @@ def _decode(path: Path) -> _PeersFile:
 
 
 def has_tables(text: str) -> bool:
-    """Return whether ``text`` has TOML table headers, which distinguishes a ``peers.toml`` from a ``zoo.cfg``."""
-    return re.search(r"^\s*\[", text, re.MULTILINE) is not None
+    """Return whether ``text`` has TOML table headers, which distinguishes a ``peers.toml`` from a ``zoo.cfg``.
+
+    Some tools write an INI header such as ``[zookeeper]`` into a ``zoo.cfg``. So beside ZooKeeper's basic keys, only an
+    array of tables such as ``[[peer]]`` counts.
+    """
+    has_zookeeper_keys = re.search(r"^\s*(dataDir|clientPort|server\.\d+)\b", text, re.MULTILINE)
+    return re.search(r"^\s*\[\[" if has_zookeeper_keys else r"^\s*\[", text, re.MULTILINE) is not None
 
 
 def _peer_spec(path: Path, table: _Peer) -> PeerSpec:
