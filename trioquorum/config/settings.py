@@ -97,7 +97,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Bind the quorum and election ports on all interfaces."""
 
     local_sessions: bool = False
-    """New sessions are local: known only to the client's own peer, and created without a transaction."""
+    """New sessions are local: known only to the client's own peer, and created without a transaction.
+
+    A leader change ends every local session, and closes the connections of upgraded ones.
+    """
 
     local_sessions_upgrading: bool = False
     """A local session is upgraded to a global one when it creates its first ephemeral znode."""
