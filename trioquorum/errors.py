@@ -48,11 +48,12 @@ __all__ = [
 
 def leaves(error: BaseException) -> Iterator[BaseException]:
     """Yield the leaf exceptions of an exception group, or ``error`` itself if it is not a group."""
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from leaves(inner)
-    else:
-        yield error
+    errors = [error]
+    while errors:  # Each level of nested task groups adds a level of exception groups, so this must not recurse.
+        if isinstance(each := errors.pop(), BaseExceptionGroup):
+            errors += reversed(each.exceptions)
+        else:
+            yield each
 
 
 def first_cause(error: BaseException) -> BaseException:

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from trioquorum import runtime
 from trioquorum.client import blocking
 from trioquorum.testing import ZooKeeper
 
@@ -23,3 +24,10 @@ def client(server):
 @pytest.fixture
 def path():
     return f"/{os.urandom(6).hex()}"
+
+
+@pytest.fixture
+def failed_probes(caplog):
+    """Return a function that lists the errors of the probes that have failed in this test."""
+    runtime._failed_lines.clear()
+    return lambda: [each.exc_info[1] for each in caplog.get_records("call") if "failed to inspect" in each.getMessage()]

@@ -84,6 +84,9 @@ def play(body, timer_delay_s=0.001):
         results.extend((round(program.stopped_at - LOSS_AT_S, 2), program.is_cleaned))
         if holder.done():
             holder.result()
+        for task in program.tasks:  # ``asyncio.run`` could not cancel a long chain that awaits one of them.
+            task.cancel()
+        await asyncio.sleep(STEP_S)
 
     run("asyncio", main)
     return tuple(results)
@@ -118,6 +121,31 @@ async def fail_before_the_loss(p):
     with suppress(TimeoutError):
         await asyncio.gather(asyncio.wait_for(p.compute(), STEP_S), p.start(p.work))
     await anyio.sleep_forever()
+
+
+async def drain_a_worker_that_survived_a_group(p):
+    async def fail():
+        await asyncio.sleep(STEP_S)
+        raise OSError
+
+    async def worker():
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(fail())
+        await p.work()
+
+    task = p.start(worker)
+    try:
+        await anyio.sleep_forever()
+    finally:
+        await task  # noqa: ASYNC102
+
+
+async def await_a_chain_that_is_too_long(p):
+    future = p.start(p.work)
+    for _ in range(sys.getrecursionlimit()):
+        future = asyncio.gather(future)
+    await future
 
 
 async def iterate_as_completed(p):
@@ -169,6 +197,10 @@ IDIOMS = {
         lambda p: run_in_asyncio_group(anyio.sleep_forever, p.check, p.swallow_and_work),
         cancel_helper_in_finally,
     ],
+    "on Python 3.11 and 3.12, a worker that a `finally` awaits, if it has survived a failed `TaskGroup`": [
+        drain_a_worker_that_survived_a_group
+    ]
+    * (sys.version_info < (3, 13)),
     "a child of a `gather` that failed before the loss": [fail_before_the_loss],
     "on Python 3.11, code inside `wait_for` that misses the first cancellation": [
         lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
@@ -180,6 +212,7 @@ IDIOMS = {
         iterate_as_completed,
     ],
     "code inside `asyncio.shield`": [lambda p: asyncio.shield(p.start(p.work))],
+    "a chain of about 1,000 tasks or `gather` calls that await each other": [await_a_chain_that_is_too_long],
 }
 DELAYS_S = {"stopped at once": 0, "stopped within a session timeout": TIMEOUT_S, "yours to stop": math.inf}
 

@@ -1,15 +1,35 @@
-"""Generated asyncio programs stop within a session timeout of the loss, unless the manual says "yours to stop"."""
+"""Generated asyncio programs stop within a session timeout of the loss, unless the manual says "yours to stop".
 
+Those that follow the manual's rules stop at once. At any size, no task outside the lost lock is cancelled.
+"""
+
+import itertools
 import sys
 
 import pytest
 
-from tests.client.programs import STEP_S, TIMEOUT_S, Program, execute, generate
+from tests.client.programs import (
+    BYSTANDERS,
+    DEEP_CONSTRUCTS,
+    LARGE_CONSTRUCTS,
+    LOSS_AT_S,
+    STEP_S,
+    TIMEOUT_S,
+    Bystander,
+    Program,
+    execute,
+    generate,
+    generate_by_the_rules,
+    generate_bystander,
+    generate_large,
+)
 from tests.kit.samples import sample
 from tests.project.docs.pages import read_asyncio_table
 from trioquorum.client import SessionExpiredError
 
 BATCH_SIZE = 100
+DEPTH_MAX = 800
+"""Python 3.11 cannot cancel a chain of 1,000 tasks, and pytest needs a part of the stack."""
 BOUND_S = TIMEOUT_S + 2 * STEP_S
 """One cleanup and one back-off, which are not interrupted, can delay the session timeout."""
 WAIT_FOR_ROW = "on Python 3.11, code inside `wait_for` that misses the first cancellation"
@@ -19,9 +39,16 @@ def is_hidden_by_wait_for(program, level):
     return sys.version_info < (3, 12) and any("wait_for" in each for each in program.constructs[:level])
 
 
-def check(program):
-    execution = execute(program)
+@pytest.fixture(autouse=True)
+def _no_inspection_fails(failed_probes):
+    yield
+    assert failed_probes() == []
+
+
+def check(program, bystander=None):
+    execution = execute(program, bystander)
     assert execution.loop_errors == [], program
+    assert execution.cancelled_bystanders == [], (program, bystander)
     if execution.survivors and is_hidden_by_wait_for(program, min(execution.survivors)):
         assert read_asyncio_table()[WAIT_FOR_ROW] == "yours to stop"
     else:
@@ -35,6 +62,93 @@ def check(program):
 def test_generated_programs_stop(batch):
     for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):
         check(generate(seed))
+
+
+@pytest.mark.parametrize("batch", sample(range(30), quick=1, long=1))
+def test_programs_that_follow_the_rules_stop_at_once(batch):
+    for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):
+        execution = check(program := generate_by_the_rules(seed))
+        assert execution.overrun_s == 0, program
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(Program(("group_body",), looper=1, cleaner=1), id="cleanup in the body of a group"),
+        pytest.param(Program(("plain",), reader=1, computer=1, catcher=0), id="catches the loss"),
+        pytest.param(Program(("plain",), reader=1, computer=1, reads_with="return"), id="continues after the loss"),
+    ],
+)
+def test_a_program_that_breaks_one_rule_stops_later(program):
+    assert check(program).overrun_s > 0
+
+
+@pytest.mark.parametrize("batch", sample(range(30), quick=0, long=2))
+def test_generated_bystanders_are_not_cancelled(batch):
+    seeds = range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE)
+    executions = [check(generate(seed), generate_bystander(seed)) for seed in seeds]
+    assert {each.bystander.kind for each in executions if each.bystander_passes} == set(BYSTANDERS)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("kind", BYSTANDERS)
+def test_a_bystander_that_sees_the_loss_first_is_not_cancelled(kind, is_first):
+    """A child of its ``gather`` reads the handle in the turn in which the client's timer or its own timeout fires."""
+    for reader, deadline_s, timer_turns in itertools.product((1, 2), (None, LOSS_AT_S), (0, 1)):
+        job = Program(("gather", "task"), looper=-1, reader=reader, computer=2, catcher=0)
+        holder = Program(("plain",), cleaner=1, timer_turns=timer_turns)
+        assert check(holder, Bystander(kind, job, is_first, deadline_s)).bystander_passes
+
+
+@pytest.mark.parametrize("seed", sample(range(20), quick=0, long=[0]))
+@pytest.mark.parametrize("construct", LARGE_CONSTRUCTS)
+def test_large_programs_stop(construct, seed):
+    check(generate_large(seed, construct, DEPTH_MAX if construct in DEEP_CONSTRUCTS else 2_000))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("construct", ["ordered_commits", "deep_tasks", "deep_gathers"])
+def test_the_longest_chain_stops_at_once(construct):
+    assert check(Program((construct,), looper=1, size=DEPTH_MAX)).overrun_s == 0
+
+
+@pytest.mark.slow
+def test_groups_stop_at_a_depth_beyond_the_recursion_limit():
+    program = Program(("deep_groups",), looper=1, reader=1, computer=1, size=sys.getrecursionlimit() + 100)
+    assert check(program).overrun_s == 0
+
+
+def count_calls(program):
+    """Return the number of calls of the client's functions in a run of ``program``."""
+    calls = 0
+
+    def count(frame, event, _):
+        nonlocal calls
+        calls += event == "call" and frame.f_globals["__name__"].startswith("trioquorum.")
+
+    sys.setprofile(count)
+    try:
+        execute(program)
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+ROLES = {
+    "stops at once": ("gather", {}),
+    "sees the loss first": ("gather", {"reader": 2, "computer": 2}),
+    "overdue": ("group", {"sibling": "swallows"}),
+}
+
+
+@pytest.mark.parametrize(
+    ("construct", "roles"),
+    sample(itertools.product(LARGE_CONSTRUCTS, ROLES), quick=[("ordered_commits", "overdue")], long=6),
+)
+def test_the_cost_is_linear_in_the_tasks(construct, roles):
+    inner, options = ROLES[roles]
+    small, large = (count_calls(Program((construct, inner), looper=2, size=size, **options)) for size in (10, 50))
+    assert small < large <= 5 * small
 
 
 @pytest.mark.parametrize("backs_off", [False, True])

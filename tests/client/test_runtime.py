@@ -159,6 +159,23 @@ print(before, len(idle))
 """
 
 
+def test_a_thread_whose_target_is_a_proxy_is_no_worker():
+    class Proxy:
+        def __call__(self):
+            stop.wait(10)
+
+        def __getattr__(self, name):
+            raise RuntimeError("working outside of a request")
+
+    stop = threading.Event()
+    (thread := threading.Thread(target=Proxy(), name="proxy")).start()
+    try:
+        assert workers.find_jobs([thread]) == {}
+    finally:
+        stop.set()
+        thread.join()
+
+
 def test_idle_workers_of_another_process_are_forgotten():
     assert subprocess.check_output([sys.executable, "-c", STALE_WORKERS], text=True, timeout=50).split() == ["1", "0"]
 

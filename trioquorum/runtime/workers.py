@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterable
 from contextvars import Context
 from functools import partial
-from types import FrameType
+from types import FrameType, MethodType
 from typing import Any, Final
 
 from trioquorum.runtime import report_unknown_layout
@@ -49,8 +49,8 @@ def find_jobs(threads: Iterable[threading.Thread] | None = None, *, with_executo
 def _find_worker(thread: threading.Thread, trio_worker: type | None) -> object:
     if type(thread).__module__.startswith("anyio."):
         return thread
-    owner = getattr(getattr(thread, "_target", None), "__self__", None)
-    return owner if type(owner) is trio_worker else None
+    target = vars(thread).get("_target")  # It may be a proxy, whose attributes would run the program's code.
+    return target.__self__ if type(target) is MethodType and type(target.__self__) is trio_worker else None
 
 
 def _has_unstarted_job(worker: Any) -> bool:

@@ -62,5 +62,6 @@ def normalize(output):
 
 def read_asyncio_table():
     """Return what the manual promises for each asyncio idiom after a lost lock."""
-    rows = [line[2:].split(" | ") for line in read("ops/docs/async.md").splitlines() if line.startswith("| ")]
+    section = read("ops/docs/api/locks.md").partition("## What stops on asyncio")[2].partition("\n## ")[0]
+    rows = [line[2:].split(" | ") for line in section.splitlines() if line.startswith("| ")]
     return {idiom: result for idiom, result, _ in rows[1:]}
