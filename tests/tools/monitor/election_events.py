@@ -146,6 +146,11 @@ SCENARIOS = {
     "only rejoins": REJOIN + delayed(REJOIN, 10_000),
     "rejoins around an election": REJOIN + delayed(STORY, 10_000) + delayed(REJOIN, 20_000) + delayed(REJOIN, 30_000),
     "election without the winner's events": STORY + delayed([it for it in STORY if it.peer == 1], 10_000),
+    "winner's events missing, and a late peer": [it for it in STORY if it.peer == 1] + delayed(REJOIN, 1100),
+    "rejoin of a peer that the leader still counts": at(
+        (0, 1, looks("the peer starts")), (1, 1, begins(1)), (40, 1, elected()), (50, 1, serves("follower"))
+    ),
+    "rejoin of a lone leader": at((0, 1, looks()), (1, 1, begins(1)), (40, 1, elected(voters=(2,)))),
     "connections kept": with_reports((1060, KEPT)),
     "connections kept much later": with_reports((5000, KEPT)),
     "connections closed during the election": with_reports((1020, CLOSED)),

@@ -98,8 +98,23 @@ def test_late_peer_joins_same_election():
 def test_rejoin_is_not_reported_as_election(scenario, end):
     election, rejoin = elections_of(scenario)
     assert (election.joined, rejoin.joined) == (False, True)
-    assert summary(rejoin) == f"peer 3 looked for a leader and found peer 2, which peers 1, 2 follow, after 40 ms{end}"
+    assert summary(rejoin) == f"peer 3 looked for a leader and found peer 2, which peer 1 follows, after 40 ms{end}"
     assert "elected" not in "\n".join(explain(rejoin))
+
+
+@pytest.mark.parametrize(
+    ("scenario", "verdict"),
+    [
+        ("election without the winner's events", "; peer 2 was elected in round 2 by peers 1, 2 after 40 ms"),
+        ("winner's events missing, and a late peer", "; peer 2 was elected in round 2 by peers 1, 2 after 40 ms"),
+        ("rejoin of a peer that the leader still counts", " and found peer 2, "),
+        ("rejoin of a lone leader", " and found peer 2 after 40 ms"),
+    ],
+)
+def test_vote_for_the_winner_distinguishes_an_election_from_a_rejoin(scenario, verdict):
+    election = elections_of(scenario)[-1]
+    assert verdict in summary(election)
+    assert ("peer 1: a quorum agrees" in "\n".join(explain(election))) == ("elected" in verdict)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +126,7 @@ def test_rejoin_is_not_reported_as_election(scenario, end):
         ("handover and a later rejoin", 1, [10_000, 20_000]),
         ("two elections and an isolated peer", 1, [61_000, 200_000]),
         ("two elections and an isolated peer", 2, [1000, 61_000, 200_000]),
-        ("election without the winner's events", 1, [1000, 11_000]),
+        ("election without the winner's events", 1, [11_000]),
         ("only rejoins", 1, [0, 10_000]),
         ("no election", 1, []),
     ],

@@ -64,9 +64,9 @@ class Election(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def joined(self) -> bool:
-        """Whether the peers only found an existing leader. An election looks the same without its winner's events."""
+        """Whether the peers only found an existing leader, and took no part in its election."""
         decision = _find_decision(self)
-        return decision is not None and decision.peer != decision.event.leader
+        return decision is not None and not _took_part(self, decision)
 
     @property
     def has_new_leader(self) -> bool:
@@ -83,7 +83,7 @@ class _Decision(NamedTuple):
 
 
 def _find_decision(election: Election) -> _Decision | None:
-    """Return the final result, preferably the winner's own report. A handover or an undecided vote has none."""
+    """Return the final result, as the winner or else a voter reported it. A handover or an undecided vote has none."""
     reports = [
         _Decision(it.wall_ms, it.peer, it.event) for it in election.events if isinstance(it.event, kinds.Elected)
     ]
@@ -94,7 +94,20 @@ def _find_decision(election: Election) -> _Decision | None:
         return own[0]
     # A leader that began to serve without a vote took over, even if another peer had to look for it.
     took_over = any(it.peer == leader and isinstance(it.event, kinds.Established) for it in election.events)
-    return None if took_over else reports[-1]
+    if took_over:
+        return None
+    return next((it for it in reports if it.event.leader == leader and _took_part(election, it)), reports[-1])
+
+
+def _took_part(election: Election, report: _Decision) -> bool:
+    """Return whether the reporting peer won, or its vote was part of the winner's quorum.
+
+    The list of voters does not suffice, because a leader can still list a follower that has just restarted.
+    """
+    peer, won = report.peer, report.event
+    votes = (it.event for it in election.events if it.peer == peer and isinstance(it.event, kinds.VoteChanged))
+    has_voted = any((vote.leader, vote.round) == (won.leader, won.round) for vote in votes)
+    return peer == won.leader or (peer in won.voters and has_voted)
 
 
 def group_elections(events: Iterable[PeerEvent]) -> list[Election]:
@@ -164,7 +177,7 @@ def _close(found: list[Election], current: list[PeerEvent], *, over: bool) -> No
 def select_recent(elections: Sequence[Election], count: int) -> Sequence[Election]:
     """Return the last ``count`` elections and handovers, with the joins and undecided votes between and after them.
 
-    Nothing later is omitted, because an entry that looks like a join may be an election whose winner is unreachable.
+    Nothing later is omitted, because an entry that looks like a join may be an election whose voters are unreachable.
     """
     changes = [index for index, election in enumerate(elections) if election.has_new_leader]
     return elections[changes[-count] :] if len(changes) >= count else elections
@@ -220,7 +233,9 @@ def summary(election: Election) -> str:
     won, decided = decision.event, _duration(decision.wall_ms - election.began_ms)
     if election.joined:
         served = "" if first is None else f", and served in epoch {first.epoch} after {took}"
-        return f"{looked} and found peer {won.leader}, which {_peers(won.voters)} follow, after {decided}{served}{end}"
+        followers = [peer for peer in won.voters if peer != won.leader]
+        followed = f", which {_peers(followers)} {'follow' if followers[1:] else 'follows'}," if followers else ""
+        return f"{looked} and found peer {won.leader}{followed} after {decided}{served}{end}"
     text = f"{looked}; peer {won.leader} was elected in round {won.round} by {_peers(won.voters)} after {decided}"
     if (awaited := _late_voter(election, decision.wall_ms, won.voters)) is not None:
         text += f", as there was no quorum without peer {awaited}"

@@ -123,9 +123,9 @@ function described(frames, over) {
   const kept = over && ends >= 0 ? frames.slice(0, ends + 1) : frames;
   const began_ms = kept.find(({ fact }) => fact.event === "state_changed" && fact.new === "looking").wall_ms;
   const of = (event) => kept.filter(({ fact }) => fact.event === event);
-  const decision = decisionOf(of("elected"), of("established"));
+  const decision = decisionOf(of("elected"), of("established"), of("vote_changed"));
   const won = decision?.fact;
-  const joined = Boolean(decision) && decision.peer !== won.leader;
+  const joined = Boolean(decision) && !tookPart(decision, of("vote_changed"));
   const serving = of("established").find(({ fact }) => !won || fact.leader === won.leader);
   return {
     began_ms,
@@ -145,13 +145,23 @@ function described(frames, over) {
   };
 }
 
-/** The frame with the final result, preferably the winner's own. A handover or an undecided vote has none. */
-function decisionOf(elected, established) {
+/** The frame with the final result, from the winner or else a voter. A handover or an undecided vote has none. */
+function decisionOf(elected, established, votes) {
   const leader = elected.at(-1)?.fact.leader;
   const own = elected.find(({ peer, fact }) => peer === leader && fact.leader === leader);
   // A leader that began to serve without a vote took over, even if another peer had to look for it.
   const tookOver = established.some(({ peer }) => peer === leader);
-  return own ?? (tookOver ? undefined : elected.at(-1));
+  const byVoter = elected.find((frame) => frame.fact.leader === leader && tookPart(frame, votes));
+  return own ?? (tookOver ? undefined : (byVoter ?? elected.at(-1)));
+}
+
+/**
+ * Whether the peer that reported a result won, or its vote was part of the winner's quorum. The list of voters does not
+ * suffice, because a leader can still list a follower that has just restarted.
+ */
+function tookPart({ peer, fact: won }, votes) {
+  const hasVoted = votes.some((each) => each.peer === peer && each.fact.leader === won.leader && each.fact.round === won.round);
+  return peer === won.leader || (won.voters.includes(peer) && hasVoted);
 }
 
 /** Explain why the winning vote beat the runner-up of its round. */
@@ -190,8 +200,9 @@ export function summaryOf(election) {
   if (leader === null) return `${looked}; no quorum has agreed yet.`;
   if (election.joined) {
     const served = took_ms === null ? "" : `, and served in epoch ${epoch} after ${lasted(took_ms)}`;
-    const found = `found peer ${leader}, which ${peersText(voters)} follow`;
-    return `${looked} and ${found}, after ${lasted(elected_ms)}${served}${end}`;
+    const followers = voters.filter((peer) => peer !== leader);
+    const followed = followers.length ? `, which ${peersText(followers)} ${followers.length > 1 ? "follow" : "follows"},` : "";
+    return `${looked} and found peer ${leader}${followed} after ${lasted(elected_ms)}${served}${end}`;
   }
   const won = `peer ${leader} was elected in round ${round} by ${peersText(voters)} after ${lasted(elected_ms)}`;
   const why = `${awaited === null ? "" : `, as there was no quorum without peer ${awaited}`}${because && `, because ${because}`}`;
