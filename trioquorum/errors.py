@@ -190,20 +190,27 @@ class RequestFailed(TrioquorumError):
 
     ``code`` is ZooKeeper's error code, ``path`` is the znode's full path including the chroot, and ``reason`` is an
     optional explanation. Calling ``RequestFailed(code)`` creates an instance of the subclass for that code, such as
-    ``NoNodeError``, if there is one.
+    ``NoNodeError``, if there is one. Such a subclass needs no code, so a test can raise ``ConnectionLoss()`` or
+    ``ConnectionLoss("a reason")``.
     """
 
-    def __new__(cls, code: Code | None = None, *_: object, **__: object) -> Self:
-        """Instantiate the subclass that matches ``code``; subclasses with a fixed code need no argument."""
-        kind: type = _TYPES.get(code, cls) if cls is RequestFailed and code is not None else cls
+    def __new__(cls, code: Code | str | None = None, *_: object, **__: object) -> Self:
+        """Instantiate the subclass that matches ``code``."""
+        kind: type = _TYPES.get(code, cls) if cls is RequestFailed and isinstance(code, Code) else cls
         made: Self = super().__new__(kind)
         return made
 
-    def __init__(self, code: Code, path: str = "", reason: str = "") -> None:
+    def __init__(self, code: Code | str | None = None, path: str = "", reason: str = "") -> None:
+        if not isinstance(code, Code):
+            fixed = next((each for each, kind in _TYPES.items() if isinstance(self, kind)), None)
+            if fixed is None or not isinstance(code, str | None):
+                raise TypeError(f"{type(self).__name__} takes a result code, such as Code.CONNECTIONLOSS, not {code!r}")
+            reason = ": ".join(filter(None, (code, reason)))
+            code = fixed
         if code is Code.SESSIONCLOSEDREQUIRESASLAUTH:
             reason = reason or "the servers require authentication, such as the client's sasl=(user, password)"
         super().__init__(": ".join(filter(None, (code.name, path, reason))))
-        self.code = code
+        self.code: Code = code
         self.path = path
         self.reason = reason
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from trioquorum.client.advice import add_refusal_advice
+from trioquorum.client.loss import CLOSED
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
 from trioquorum.errors import Code, LinkClosed, LocalProtocolError, PeerProtocolError, RequestFailed
 from trioquorum.limits import Limits
@@ -131,7 +132,7 @@ class Core:
     def require_session(self) -> None:
         """Raise ``RequestFailed`` with SESSIONEXPIRED or AUTHFAILED if the session has ended."""
         if self.state.ended:
-            raise RequestFailed(_ENDED[self.state], "", self.end_reason)
+            raise RequestFailed(_ENDED[self.state], "", CLOSED if self.state is State.CLOSED else self.end_reason)
 
     @property
     def asked(self) -> int:
