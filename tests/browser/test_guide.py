@@ -142,6 +142,16 @@ def test_picked_step_and_its_explanation_are_both_in_view(opened, screen):
     assert not page.locator(".sequence").evaluate(IS_CLIPPED)
 
 
+def test_restart_button_keeps_its_column_on_a_phone(opened):
+    opened.page.set_viewport_size(PHONE)
+    opened.tab("ensemble")
+    row = opened.page.locator('#controls tr[data-peer="1"]')
+    restart = row.locator('[data-do="restart"]')
+    before = restart.bounding_box()["x"]
+    row.locator('[data-do="kill"]').evaluate("(it) => { it.disabled = true; }")
+    assert restart.bounding_box()["x"] == before
+
+
 @pytest.mark.parametrize("width", [320, PHONE["width"], 600, 920, LAPTOP["width"]])
 def test_every_tab_is_in_view(opened, width):
     opened.page.set_viewport_size(PHONE | {"width": width})
