@@ -113,7 +113,7 @@ def lock(
 
     In a pipeline, or if the calling script runs as another user, the command gets the terminal only when it reads from
     it. A program such as Ansible may therefore skip its prompts. Once the command has the terminal, Ctrl-C does not
-    reach a calling script that trioquorum may not signal.
+    reach a calling script that trioquorum may not signal, and you must press Ctrl-Z twice to suspend that script.
 
     Ctrl-C counts as a signal to stop even if the command continues, as an interactive shell does. The command's daemons
     are then ended when it exits.

@@ -136,8 +136,11 @@ def advise_on_usage(name: str, command: Any, error: str) -> str:
             lines.append(f"Hint: {advice}.")
     if name == "serve" and ".cfg" in error:
         lines.append("Example: trioquorum serve --config zoo.cfg")
-    elif name == "ensemble" and ".toml" in error:
-        lines.append("Hint: --peers is a number here. To run a file, save it as peers.toml in the --data-dir.")
+    elif name == "ensemble" and (".toml" in error or re.search("--peers.* a valid int", error)):
+        lines.append(
+            "Hint: --peers is a number here. `trioquorum serve --id N --peers peers.toml` runs one server of a file. "
+            "To run all of them locally, save the file as peers.toml in the --data-dir."
+        )
     elif name in EXAMPLES:
         lines.append(f"Example: trioquorum {EXAMPLES[name]}")
     return "\n".join(lines)

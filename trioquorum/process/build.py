@@ -12,10 +12,7 @@ BUILD: Final = __version__ if framing.__file__.endswith(".py") else f"{__version
 """The version as servers and commands report it."""
 
 
-COMPILE_HINT: Final = (
-    "pure Python; for about twice the write throughput, install a platform wheel, "
-    "or install from source with TRIOQUORUM_COMPILE=1"
-)
+COMPILE_HINT: Final = "pure Python; for about twice the write throughput, install from source with TRIOQUORUM_COMPILE=1"
 
 
 def describe_build() -> str:
