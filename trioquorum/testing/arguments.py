@@ -39,7 +39,7 @@ def check_ids(ids: Iterable[object], known: Collection[int]) -> None:
             raise ValueError(f"there is no peer {peer!r}; {advice}")
 
 
-def check_groups(groups: Iterable[Iterable[int]], known: Collection[int]) -> list[list[int]]:
+def check_groups(groups: Iterable[object], known: Collection[int]) -> list[list[int]]:
     """Return the groups of a partition as lists.
 
     Raises:
