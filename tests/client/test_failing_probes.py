@@ -12,8 +12,8 @@ from functools import cache
 import anyio
 import pytest
 
+from tests.client.lost_blocks import STEP_S, TIMEOUT_S, play
 from tests.client.programs import Bystander, Program, execute, generate, generate_by_the_rules
-from tests.client.test_child_tasks import STEP_S, TIMEOUT_S, play
 from tests.kit.samples import sample
 from trioquorum.client import SessionExpiredError
 from trioquorum.runtime import loops
