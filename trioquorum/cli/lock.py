@@ -35,46 +35,59 @@ def _check_path(path: str) -> str:
     return path
 
 
+def _check_command(command: list[str]) -> None:
+    if not CAN_EXEC:
+        exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
+    if not command[0].strip():
+        exit_with(Exit.CONFIG, "the name of the command is empty, perhaps from an unset shell variable")
+
+
+_LockPath = Annotated[
+    str,
+    typer.Argument(help="The lock's znode, like /locks/name.", callback=_check_path, autocompletion=complete_path),
+]
+_SessionTimeout = Annotated[
+    float | None,
+    typer.Option(
+        "--session-timeout",
+        metavar="SECONDS",
+        help=f"How long a failed holder keeps the lock [default: {SESSION_TIMEOUT_S:g}].",
+        min=0.1,
+        max=SESSION_TIMEOUT_S_MAX,
+        callback=_refuse_nan,
+    ),
+]
+_Timeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout",
+        metavar="SECONDS",
+        help="Limit the wait for the lock; 0 does not wait.",
+        min=0,
+        max=WAIT_S_MAX,
+        callback=_refuse_nan,
+    ),
+]
+_Period = Annotated[
+    float | None,
+    typer.Option(
+        "--once-per",
+        metavar="SECONDS",
+        help="For this long after a start, later calls exit silently with 0.",
+        min=1,
+        max=WAIT_S_MAX,
+        callback=_refuse_nan,
+    ),
+]
+
+
 def lock(
     options: ConnectionOptions,
-    path: Annotated[
-        str,
-        typer.Argument(help="The lock's znode, like /locks/name.", callback=_check_path, autocompletion=complete_path),
-    ],
+    path: _LockPath,
     command: Annotated[list[str], typer.Argument(help="The command and its arguments.", metavar="-- COMMAND...")],
-    session_timeout_s: Annotated[
-        float | None,
-        typer.Option(
-            "--session-timeout",
-            metavar="SECONDS",
-            help=f"How long a failed holder keeps the lock [default: {SESSION_TIMEOUT_S:g}].",
-            min=0.1,
-            max=SESSION_TIMEOUT_S_MAX,
-            callback=_refuse_nan,
-        ),
-    ] = None,
-    timeout_s: Annotated[
-        float | None,
-        typer.Option(
-            "--timeout",
-            metavar="SECONDS",
-            help="Limit the wait for the lock; 0 does not wait.",
-            min=0,
-            max=WAIT_S_MAX,
-            callback=_refuse_nan,
-        ),
-    ] = None,
-    period_s: Annotated[
-        float | None,
-        typer.Option(
-            "--once-per",
-            metavar="SECONDS",
-            help="For this long after a start, later calls exit silently with 0.",
-            min=1,
-            max=WAIT_S_MAX,
-            callback=_refuse_nan,
-        ),
-    ] = None,
+    session_timeout_s: _SessionTimeout = None,
+    timeout_s: _Timeout = None,
+    period_s: _Period = None,
 ) -> None:
     """Run a command while holding a lock, so that it runs on only one machine at a time.
 
@@ -118,10 +131,7 @@ def lock(
     Ctrl-C counts as a signal to stop even if the command continues, as an interactive shell does. The command's daemons
     are then ended when it exits.
     """
-    if not CAN_EXEC:
-        exit_with(Exit.CONFIG, "`lock` is not available on Windows, because it needs POSIX process groups and signals")
-    if not command[0].strip():
-        exit_with(Exit.CONFIG, "the name of the command is empty, perhaps from an unset shell variable")
+    _check_command(command)
     from trioquorum.tools.lock.command import report
     from trioquorum.tools.lock.wrapper import NOT_ACQUIRED, Job, die_of_sigint, run_job
 
