@@ -7,15 +7,17 @@ import asyncio
 import math
 import sys
 from contextlib import suppress
+from contextvars import Context
 from functools import partial
 
 import anyio
 import pytest
 
 from tests.client.idioms import GROUPINGS, run_in_anyio_group, run_in_asyncio_group, run_in_gather
-from tests.client.lost_blocks import STEP_S, TIMEOUT_S, Program, play
+from tests.client.lost_blocks import LOSS_AT_S, STEP_S, TIMEOUT_S, Program, play
 from tests.project.docs.pages import read_asyncio_table
 from trioquorum.client import SessionExpiredError
+from trioquorum.client.recipes.places import while_held
 
 
 async def poll_and_work(p):
@@ -72,6 +74,28 @@ async def await_a_chain_that_is_too_long(p):
     for _ in range(sys.getrecursionlimit()):
         future = asyncio.gather(future)
     await future
+
+
+async def start_in_the_enclosing_group(p):
+    async def hold():
+        async with asyncio.TaskGroup() as tasks:
+            with suppress(SessionExpiredError):
+                async with while_held(p.handle):
+                    tasks.create_task(p.work())
+                    await anyio.sleep_forever()
+
+    await asyncio.wait([p.start(hold)])
+
+
+async def start_in_a_generator(p):
+    async def produce():  # noqa: ASYNC900
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(p.work())
+            yield  # noqa: ASYNC101, ASYNC119
+
+    p.generator = produce()
+    await anext(p.generator)
+    await anyio.sleep_forever()
 
 
 async def iterate_as_completed(p):
@@ -132,6 +156,10 @@ IDIOMS = {
         lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
     ]
     * (sys.version_info < (3, 12)),
+    "a child of a group that encloses the block, or that a suspended generator has opened": [
+        start_in_the_enclosing_group,
+        start_in_a_generator,
+    ],
     "a bare `create_task`, also with `asyncio.wait` or `as_completed`": [
         start_and_forget,
         lambda p: asyncio.wait([p.start(p.work)]),
@@ -193,6 +221,30 @@ def test_cleanup_completes_if_a_child_and_the_timer_see_the_loss_together(is_tim
         await GROUPINGS[grouping](anyio.sleep_forever, child, p.work)
 
     assert play(partial(finally_after, body)) == (0, True)
+
+
+@pytest.mark.parametrize("has_new_context", [False, True])
+@pytest.mark.parametrize("turns", range(5))
+@pytest.mark.parametrize("wait_s", [LOSS_AT_S, LOSS_AT_S + 1e-12, 100])
+def test_a_retried_batch_in_wait_for_stops(wait_s, turns, has_new_context):
+    """A child of the batch sees the loss first, some ``turns`` of the event loop after ``wait_for`` may time out."""
+
+    async def body(p):
+        async def check():
+            await p.compute()
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            p.handle.check()
+
+        async def retry():
+            with suppress(SessionExpiredError):
+                await asyncio.gather(check(), anyio.sleep_forever())
+            await p.work()
+
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.create_task(retry(), context=Context() if has_new_context else None), wait_s)
+
+    assert play(body)[0] <= TIMEOUT_S
 
 
 async def handler_after_gather(p):

@@ -22,7 +22,7 @@ NOT_ABOUT_TASKS = ("on_trio", "loop_clock", "is_freezegun_active", "is_cancelled
 PROBES = [
     name
     for name, value in vars(loops).items()
-    if inspect.isfunction(inspect.unwrap(value)) and value.__module__ == loops.__name__ and name not in NOT_ABOUT_TASKS
+    if inspect.isfunction(value) and value.__module__ == loops.__name__ and name not in NOT_ABOUT_TASKS
 ]
 PROGRAMS_THAT_USE_EVERY_PROBE = (
     Program(("gather",), looper=0, catcher=0, reader=1, computer=1, backs_off=True),
@@ -136,6 +136,17 @@ class TaskGroup:
     """An unrelated class with the name of asyncio's."""
 
 
+class UnhashableClass(type):
+    def __eq__(cls, other):
+        raise AssertionError("a class was compared")
+
+    __hash__ = None
+
+
+class Model(metaclass=UnhashableClass):
+    pass
+
+
 class Callback:
     def __call__(self, _):
         pass
@@ -164,8 +175,8 @@ class Wrapper(Coroutine):
 
 
 async def in_a_variable(p, touches):
-    variables = record_special_methods(TaskGroup, touches)(), weakref.proxy(asyncio.Event())
-    group, dead_proxy = variables  # noqa: RUF059 - the probes see them
+    variables = record_special_methods(TaskGroup, touches)(), weakref.proxy(asyncio.Event()), Model()
+    group, dead_proxy, model = variables  # noqa: RUF059 - the probes see them
     try:
         raise OSError
     except OSError:
