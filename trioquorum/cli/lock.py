@@ -113,12 +113,13 @@ def lock(
     counts as a daemon, and is left running after one session timeout.
 
     Processes that can outlive the lock: A process in another session, such as a daemon or a background job below
-    `su -c`, stays if the command ended by itself and not after a signal to stop. `setsid` as the command itself returns
-    at once, unless it has the option --wait. A process also stays if trioquorum may not signal it, as below `sudo`.
-    Without Linux's /proc, so does any process that leaves the process group, as `timeout` and `su` do.
+    `su -c`, stays if the command ended by itself and not after a signal to stop. If the command itself is `setsid`, it
+    returns at once and leaves its program running, unless it has the option --wait. A process also stays if trioquorum
+    may not signal it, as below `sudo`. Without Linux's /proc, so does any process that leaves the process group, as
+    `timeout` and `su` do.
 
-    A watchdog process kills the command in time, so the command can outlive the lock if you kill or stop both
-    trioquorum and its watchdog. On a suspended machine, the command can run for half a second after the resume.
+    A separate watchdog process kills the command if trioquorum cannot. The command can therefore outlive the lock if
+    you kill or stop both. On a suspended machine, the command can run for half a second after the resume.
 
     Terminals: The command runs in its own process group, and only one group can use the terminal at a time. A calling
     program that reads the terminal meanwhile, such as `make -j`, is suspended until you type `fg`. The command keeps

@@ -68,7 +68,8 @@ class ZooKeeper:
 
     To keep tests fast, the timers are shorter than in production. A tick is 100 ms, a peer counts as failed after 8
     ticks without a heartbeat, and clients may request session timeouts from 0.2 to 40 s. A peer has 100 ticks to join
-    the leader (``init_limit_ticks``). The number of connections from one address is unlimited.
+    the leader (``init_limit_ticks``). The number of connections from one address is unlimited. With
+    ``extended_types_enabled`` in a dict of settings, empty containers and expired TTL znodes are deleted every 100 ms.
 
     An overloaded test machine does not cause a leader election. The peers measure their timeouts on a shared clock,
     which stops while any of them is waiting for the CPU. A peer therefore times out only if your test pauses it or cuts
