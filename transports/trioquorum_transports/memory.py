@@ -180,7 +180,8 @@ class MemoryNetwork:
     def node_down(self, node: str) -> None:
         """Break all links and listeners of ``node``, as a crash would. It may listen again later.
 
-        The remote end of a stalled link does not notice.
+        The remote end of a stalled link does not notice. A peer that still runs on the node raises ``LinkClosed``, so
+        use ``Ensemble.crash`` for the peers of an ensemble.
         """
         self._check_nodes(node)
         for (host, _), listener in list(self._listeners.items()):
