@@ -239,8 +239,10 @@ def generate_large(seed, construct, size):
 def generate_bystander(seed):
     rng = Random(f"bystander {seed}")
     program = replace(generate(rng.random()), looper=-1)
-    deadline_s = rng.choice((None, None, LOSS_AT_S, LOSS_AT_S + STEP_S))
-    return Bystander(rng.choice(BYSTANDERS), program, is_first=rng.choice((False, True)), deadline_s=deadline_s)
+    deadline_s, kind = rng.choice((None, None, LOSS_AT_S, LOSS_AT_S + STEP_S)), rng.choice(BYSTANDERS)
+    if kind == "sibling in an asyncio group":  # The reference counts its failed ``gather`` as work under the lock.
+        program = replace(program, reads_with="lost", sibling=program.sibling.replace("checks", "sleeps"))
+    return Bystander(kind, program, is_first=rng.choice((False, True)), deadline_s=deadline_s)
 
 
 _IS_BYSTANDER = ContextVar("is_bystander", default=False)

@@ -223,28 +223,45 @@ def test_cleanup_completes_if_a_child_and_the_timer_see_the_loss_together(is_tim
     assert play(partial(finally_after, body)) == (0, True)
 
 
-@pytest.mark.parametrize("has_new_context", [False, True])
-@pytest.mark.parametrize("turns", range(5))
-@pytest.mark.parametrize("wait_s", [LOSS_AT_S, LOSS_AT_S + 1e-12, 100])
-def test_a_retried_batch_in_wait_for_stops(wait_s, turns, has_new_context):
-    """A child of the batch sees the loss first, some ``turns`` of the event loop after ``wait_for`` may time out."""
+async def wait_and_cancel(task, timeout_s):
+    try:
+        await asyncio.wait([task], timeout=timeout_s)
+    finally:
+        task.cancel()
+
+
+TIMED_WAITS = {
+    "wait_for": asyncio.wait_for,
+    "new context": lambda work, timeout_s: asyncio.wait_for(asyncio.create_task(work, context=Context()), timeout_s),
+    "gather": lambda work, timeout_s: asyncio.wait_for(asyncio.gather(work, anyio.sleep_forever()), timeout_s),
+    "wait": lambda work, timeout_s: wait_and_cancel(asyncio.create_task(work), timeout_s),
+}
+
+
+@pytest.mark.parametrize("wait", TIMED_WAITS)
+@pytest.mark.parametrize("wait_s", [LOSS_AT_S + 1e-12, 100])
+def test_a_retried_batch_in_a_timed_wait_stops(wait_s, wait):
+    """A child of the batch sees the loss first, optionally in the turn in which the wait times out."""
 
     async def body(p):
-        async def check():
-            await p.compute()
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            p.handle.check()
-
         async def retry():
             with suppress(SessionExpiredError):
-                await asyncio.gather(check(), anyio.sleep_forever())
+                await asyncio.gather(p.check(), anyio.sleep_forever())
             await p.work()
 
         with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.create_task(retry(), context=Context() if has_new_context else None), wait_s)
+            await TIMED_WAITS[wait](retry(), wait_s)
 
     assert play(body)[0] <= TIMEOUT_S
+
+
+def test_the_batch_of_a_job_that_other_code_has_submitted_stops():
+    async def body(p):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(run_in_gather(p.check, p.work), context=Context())
+            await run_in_gather(anyio.sleep_forever, anyio.sleep_forever)
+
+    assert play(body)[0] == 0
 
 
 async def handler_after_gather(p):

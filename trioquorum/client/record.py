@@ -106,7 +106,7 @@ def lift_fences() -> None:
 
 
 def scopes_of(context: Context) -> Sequence[Scope]:
-    """Return the scopes in the record of another thread's or task's context, including retired ones."""
+    """Return the scopes in the record of another thread's context, including retired ones."""
     return context.get(_RECORD, _EMPTY).scopes
 
 
