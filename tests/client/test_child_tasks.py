@@ -255,6 +255,18 @@ def test_a_retried_batch_in_a_timed_wait_stops(wait_s, wait):
     assert play(body)[0] <= TIMEOUT_S
 
 
+def test_a_retried_batch_from_another_context_stops_if_the_block_cancels_it():
+    async def body(p):
+        async def retry():
+            with suppress(SessionExpiredError):
+                await asyncio.gather(p.check(), anyio.sleep_forever())
+            await p.work()
+
+        await wait_and_cancel(asyncio.create_task(retry(), context=Context()), 100)
+
+    assert play(body)[0] <= TIMEOUT_S
+
+
 def test_the_batch_of_a_job_that_other_code_has_submitted_stops():
     async def body(p):
         async with asyncio.TaskGroup() as tasks:

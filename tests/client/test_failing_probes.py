@@ -90,6 +90,23 @@ def test_generated_programs_are_cancelled_in_spite_of_a_failing_probe(name, fail
         assert (execution.has_exited, execution.survivors) == (True, set()), program
 
 
+def test_no_probe_reads_a_running_coroutine(monkeypatch):
+    """That crashes some versions of Python, depending on the instruction at which the coroutine has stopped."""
+    list_coroutines, states = loops._list_coroutines, set()
+
+    def record_states(task):
+        coroutines = list_coroutines(task)
+        states.update(inspect.getcoroutinestate(each) for each in coroutines if inspect.iscoroutine(each))
+        return coroutines
+
+    monkeypatch.setattr(loops, "_list_coroutines", record_states)
+    execute(Program(("bare_gather_in_wait_for",), looper=1, reader=1, computer=1))
+    for seed in range(30):
+        execute(generate(seed))
+    assert inspect.CORO_SUSPENDED in states
+    assert inspect.CORO_RUNNING not in states
+
+
 def test_a_chain_that_asyncio_cannot_cancel_ends_neither_the_client_nor_the_backstop():
     execution = execute(Program(("deep_gathers",), looper=1, size=sys.getrecursionlimit() + 100))
     assert execution.loop_errors == []
