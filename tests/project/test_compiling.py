@@ -161,9 +161,11 @@ def test_installed_server_is_compiled_and_works(tmp_path: Path) -> None:
     if (ROOT / COMPILED).is_dir():
         shutil.copytree(ROOT / COMPILED, checkout / COMPILED, ignore=without)
     before = files(checkout)
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "new"], check=True)
-    environment = os.environ | {"TRIOQUORUM_COMPILE": "1"}
-    subprocess.run([python, "-m", "pip", "install", "--quiet", "."], cwd=checkout, env=environment, check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "new"], check=True)
+    # Writing bytecode would take most of the time. Unlike --no-compile, PIP_COMPILE also applies to the build tools.
+    environment = os.environ | {"TRIOQUORUM_COMPILE": "1", "PIP_COMPILE": "0"}
+    install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "."]
+    subprocess.run(install, cwd=checkout, env=environment, check=True)
     assert files(checkout) == before
     command = python.with_name("trioquorum")
     version = subprocess.run([command, "--version"], capture_output=True, text=True, check=True)
