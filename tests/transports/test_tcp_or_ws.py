@@ -7,7 +7,7 @@ from tests.kit.certificates import peer_transports
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.transport import Address, Link, Listener
 from trioquorum_transports.tcp import TcpTransport
-from trioquorum_transports.tcp_or_ws import EitherTransport
+from trioquorum_transports.tcp_or_ws import DETECTION_TIMEOUT_S, EitherTransport
 from trioquorum_transports.websocket import HANDSHAKES_MAX, WebSocketTransport
 
 pytestmark = pytest.mark.realtime
@@ -57,9 +57,20 @@ async def test_idle_connections_are_bounded_and_do_not_block_others() -> None:
     listener = await EitherTransport().listen(ANYWHERE, frame_bytes_max=FRAME_BYTES_MAX)
     silent = [await trio.open_tcp_stream("127.0.0.1", listener.address.port) for _ in range(HANDSHAKES_MAX + 5)]
     refused = 0
-    for stream in silent:
-        with trio.move_on_after(0.2):
-            refused += await stream.receive_some(1) == b""
+
+    async def count_refusal(stream: trio.SocketStream) -> None:
+        nonlocal refused
+        if await stream.receive_some(1) == b"":
+            refused += 1
+
+    async with trio.open_nursery() as nursery:
+        for stream in silent:
+            nursery.start_soon(count_refusal, stream)
+        with trio.move_on_after(10):
+            while refused < 5:
+                await trio.sleep(0.01)
+        await trio.sleep(2 * DETECTION_TIMEOUT_S)  # The other connections become TCP links that wait for ``accept``.
+        nursery.cancel_scope.cancel()
     assert refused >= 5
     for stream in silent:
         await stream.aclose()
