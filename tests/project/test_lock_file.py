@@ -73,6 +73,7 @@ def test_installer_prefers_the_locked_version(tmp_path, locked, variables, insta
     for version in (1, 2):
         write_wheel(tmp_path, version)
     command = [installer, sys.executable, "--no-index", "--find-links", tmp_path, "--target", target, "example"]
+    command.append("--no-warn-conflicts")  # pip would read the requirements of every package in this environment.
     environment = os.environ | {"CI": "", "UNPINNED": ""} | variables
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == (0 if installed else 1), result.stderr
