@@ -8,6 +8,7 @@ from typing import Any, Final
 from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
+from sphinx.environment import BuildEnvironment
 
 SEARCH_WEIGHTS: Final = {"Start": 1.0, "Use": 1.0, "Operate": 1.0, "Guarantees": 0.9, "Reference": 0.8}
 """The factor for the scores of a page, by its part of the sidebar."""
@@ -16,8 +17,15 @@ OTHER_WEIGHT: Final = 0.55
 
 
 def setup(app: Sphinx) -> None:
-    """Register the hook."""
+    """Register the hooks."""
+    app.connect("env-updated", _skip_sphinx_index)
     app.connect("build-finished", _write_search_index)
+
+
+def _skip_sphinx_index(_app: Sphinx, env: BuildEnvironment) -> None:
+    """Exclude every page from Sphinx's own search index, which is slow to build and is replaced afterwards."""
+    for name in env.found_docs:
+        env.metadata[name]["no-search"] = ""
 
 
 def _write_search_index(app: Sphinx, error: Exception | None) -> None:

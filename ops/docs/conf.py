@@ -1,6 +1,10 @@
 """Sphinx configuration of the manual. Build it with ``ops/manual``, which first collects the pages."""
 
+import gc
+
 from trioquorum import __version__
+
+gc.set_threshold(10_000)  # With Python's default of 700, collections take a fifth of the build.
 
 project = html_title = "trioquorum"
 release = __version__
