@@ -152,11 +152,11 @@ def test_restart_button_keeps_its_column_on_a_phone(opened):
     assert restart.bounding_box()["x"] == before
 
 
-@pytest.mark.parametrize("width", [320, PHONE["width"], 600, 920, LAPTOP["width"]])
-def test_every_tab_is_in_view(opened, width):
-    opened.page.set_viewport_size(PHONE | {"width": width})
-    expect(opened.page.locator("#tab-events")).to_be_in_viewport(ratio=0.99)
-    assert not opened.page.locator("#tabs").evaluate(IS_CLIPPED)
+def test_every_tab_is_in_view(opened):
+    for width in (LAPTOP["width"], 920, 600, PHONE["width"], 320):
+        opened.page.set_viewport_size(PHONE | {"width": width})
+        expect(opened.page.locator("#tab-events"), f"at width {width}").to_be_in_viewport(ratio=0.99)
+        assert not opened.page.locator("#tabs").evaluate(IS_CLIPPED), width
 
 
 def test_each_checkbox_of_the_diagram_is_next_to_its_own_label(opened):
