@@ -100,6 +100,12 @@ def test_a_bystander_that_sees_the_loss_first_is_not_cancelled(kind, is_first):
         assert check(holder, Bystander(kind, job, is_first, deadline_s)).bystander_passes
 
 
+def test_a_second_holder_that_the_block_has_started_is_no_descendant():
+    """The first holder is about to run when a child of the second one sees the loss."""
+    job = Program(("gather",), looper=-1, reader=1, reads_with="lost", computer=1)
+    assert check(Program(("task",) * 3, cleaner=0), Bystander("second holder of the lock", job)).bystander_passes
+
+
 @pytest.mark.parametrize("seed", sample(range(20), quick=0, long=[0]))
 @pytest.mark.parametrize("construct", LARGE_CONSTRUCTS)
 def test_large_programs_stop(construct, seed):
