@@ -101,9 +101,10 @@ def test_a_bystander_that_sees_the_loss_first_is_not_cancelled(kind, is_first):
 
 
 def test_a_second_holder_that_the_block_has_started_is_no_descendant():
-    """The first holder is about to run when a child of the second one sees the loss."""
+    """A child of the second holder sees the loss, and in the same turn so does a child of the first one."""
     job = Program(("gather",), looper=-1, reader=1, reads_with="lost", computer=1)
-    assert check(Program(("task",) * 3, cleaner=0), Bystander("second holder of the lock", job)).bystander_passes
+    holder = Program(("group", "gather"), reader=2, computer=2, timer_turns=0)
+    assert check(holder, Bystander("second holder of the lock", job)).bystander_passes
 
 
 @pytest.mark.parametrize("seed", sample(range(20), quick=0, long=[0]))
