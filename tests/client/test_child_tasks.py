@@ -267,6 +267,22 @@ def test_a_retried_batch_from_another_context_stops_if_the_block_cancels_it():
     assert play(body)[0] <= TIMEOUT_S
 
 
+def test_a_retried_batch_stops_if_its_child_holds_the_lock_too():
+    async def body(p):
+        async def job():
+            async with while_held(p.handle):
+                await p.check()
+
+        async def retry():
+            with suppress(SessionExpiredError):
+                await asyncio.gather(job(), anyio.sleep_forever())
+            await p.work()
+
+        await wait_and_cancel(asyncio.create_task(retry()), LOSS_AT_S + 1e-12)
+
+    assert play(body)[0] <= TIMEOUT_S
+
+
 def test_the_batch_of_a_job_that_other_code_has_submitted_stops():
     async def body(p):
         async with asyncio.TaskGroup() as tasks:

@@ -18,7 +18,7 @@ from tests.kit.samples import sample
 from trioquorum.client import SessionExpiredError
 from trioquorum.runtime import loops
 
-NOT_ABOUT_TASKS = ("on_trio", "loop_clock", "is_freezegun_active", "is_cancelled_by_anyio")
+NOT_ABOUT_TASKS = ("on_trio", "loop_clock", "is_freezegun_active", "is_cancelled_by_anyio", "__annotate__")
 PROBES = [
     name
     for name, value in vars(loops).items()

@@ -94,8 +94,10 @@ def test_generated_bystanders_are_not_cancelled(batch):
 @pytest.mark.parametrize("kind", BYSTANDERS)
 def test_a_bystander_that_sees_the_loss_first_is_not_cancelled(kind, is_first):
     """A child of its ``gather`` reads the handle in the turn in which the client's timer or its own timeout fires."""
+    # The reference counts a ``gather`` that raises the loss in an enclosing asyncio group as work under the lock.
+    reads_with = "lost" if kind == "sibling in an asyncio group" else "check"
     for reader, deadline_s, timer_turns in itertools.product((1, 2), (None, LOSS_AT_S), (0, 1)):
-        job = Program(("gather", "task"), looper=-1, reader=reader, computer=2, catcher=0)
+        job = Program(("gather", "task"), looper=-1, reader=reader, reads_with=reads_with, computer=2, catcher=0)
         holder = Program(("plain",), cleaner=1, timer_turns=timer_turns)
         assert check(holder, Bystander(kind, job, is_first, deadline_s)).bystander_passes
 
