@@ -143,16 +143,17 @@ def test_leader_election(reader, zookeeper, client):
 
 
 @pytest.mark.parametrize(
-    ("page", "program", "command", "path"),
+    ("page", "programs", "command", "path"),
     [
-        ("ops/docs/tasks/lock.md", "report.py", "python report.py", "/locks/report"),
-        ("ops/docs/tasks/leader-election.md", "leader.py", "python leader.py one", "/leader"),
+        ("ops/docs/tasks/lock.md", ["report.py", "export.py"], "python report.py", "/locks/report"),
+        ("ops/docs/tasks/leader-election.md", ["leader.py"], "python leader.py one", "/leader"),
     ],
 )
-def test_sigterm_handler_releases_the_lock(reader, client, page, program, command, path):
+def test_sigterm_handler_releases_the_lock(reader, client, page, programs, command, path):
     (handler,) = re.findall(r"`(signal\.signal\(.*?)`", read("ops/docs/errors.md"))
     client.ensure(path)
-    reader.open(page, program)
+    reader.open(page, *programs)
+    program = programs[0]
     reader.edit(program, f"# {program}\n", f"# {program}\nimport signal\n{handler}\n")
     reader.edit(program, "sleep(1)", "sleep(100)")
     holder = reader.launch(command)
