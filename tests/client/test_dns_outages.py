@@ -253,3 +253,20 @@ async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monk
         shared.core.password = bytes(16)  # The server answers as for an expired session.
         shared.dialer.disconnect("the test moves the session")
         await wait_until(lambda: client.session not in (0, session))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slower_than_s", [host_addresses.REFRESH_TIMEOUT_S, probes.PROBE_TIMEOUT_MS / 1000])
+async def test_data_loss_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch, slower_than_s):
+    def resolve_slowly(host, *args, **options):
+        time.sleep(slower_than_s + 0.1 if host in ("a.test", b"a.test") else 0)
+        return dns(host, *args, **options)
+
+    monkeypatch.setattr(probes, "RESET_AFTER_TIMEOUTS", 0)
+    async with connect_tcp(f"a.test:{server.port}", session_timeout_ms=4000) as client:
+        session, shared = client.session, client.shared_session
+        shared.dialer.server.refresh_addresses()
+        monkeypatch.setattr(socket, "getaddrinfo", resolve_slowly)
+        shared.core.last_zxid = 1 << 60  # The server refuses the client, as it does after a restore.
+        shared.dialer.disconnect("the test moves the session")
+        await wait_until(lambda: client.session not in (0, session))

@@ -242,6 +242,8 @@ class Dialer:
         if not core.last_zxid or dial not in self.dials or session.clock.now() < self.disconnected_at + timeout_s / 4:
             return
         index = self.dials.index(dial)
+        if isinstance(dial, Server) and not is_old_address:
+            dial.refresh_addresses()  # DNS has just answered, and another lookup could outlast the probe's timeout.
         zxid = await self._data_loss.probe(index, dial, core.last_zxid)
         if zxid is None or core.state is not State.CONNECTING:
             return
