@@ -77,7 +77,7 @@ def use(backend: str, place: Place, scene: Callable[[Client], Awaitable[None]]) 
             async with connect_tcp(f"{place.hosts}/{uuid4().hex}") as client:
                 await client.ensure("/")
                 await anyio.to_thread.run_sync(place.lose_the_leader)
-                await client.sync()
+                await client.retry(client.sync)  # A slow election closes the connection.
                 await scene(client)
 
     anyio.run(main, backend=backend)
