@@ -124,6 +124,11 @@ def newest(night: Night) -> Iterator[Step]:
         yield Step(f"lost locks {number}", command, realtime=True)
 
 
+def arm(_night: Night) -> Iterator[Step]:
+    """The tests of an installed pure Python wheel, on Linux for arm64 under QEMU."""
+    yield Step("installed", "ops/ci/arm", realtime=True)
+
+
 def upstream(night: Night) -> Iterator[Step]:
     """ZooKeeper's and Curator's own tests.
 
@@ -224,5 +229,6 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "bench": bench,
     "zookeeper-3.10": zookeeper_3_10,
     "newest": newest,
+    "arm": arm,
 }
 """In the order in which they start: long steps come first, so that both cores finish at about the same time."""
