@@ -37,7 +37,7 @@ COMPILE: Final = "ops/packaging/compiled"
 _BENCH = f"{COMPILE} python -m bench"
 _STEADY = f"{_BENCH} production --plain CHECKOUT --rounds 5 --seconds 1 get set insert multi-20 multi-read-50 locks"
 _COMPARE = f"{_BENCH} compare --against java --plain CHECKOUT"
-_LOADS = f"{_COMPARE} --against etcd --seconds 1.5"
+_LOADS = f"{_COMPARE} --against etcd --against floor --seconds 1.5"
 RUNS: Final = {
     "compile": f"{COMPILE} true",
     "writer": f"{_LOADS} --rounds 11 set-1x1 set-1x1-network set-1x1-standalone",
