@@ -10,6 +10,8 @@ from kazoo.retry import KazooRetry
 
 from tests.kit.launcher import MODULE, WITHIN_S, Server, ServerGroup, peer_table, port_tables, serve_command
 
+READS_IN_FLIGHT = 200
+
 
 class Served:
     """Base class for peers that clients can connect to; ``ports`` maps their ids to client ports."""
@@ -90,15 +92,18 @@ class Ensemble(ServerGroup[Server], Served):
 
 
 def tree_of(client: KazooClient, root: str = "/") -> dict[str, tuple[bytes, tuple[Any, ...]]]:
-    """Every znode below ``root`` with data and stat, ``/zookeeper`` left out."""
+    """Every znode below ``root`` with data and stat, ``/zookeeper`` left out.
+
+    The reads are pipelined, because a round trip for each znode takes milliseconds on a busy machine.
+    """
     found: dict[str, tuple[bytes, tuple[Any, ...]]] = {}
     todo = [root]
     while todo:
-        path = todo.pop()
-        if path == "/zookeeper":
-            continue
-        data, stat = client.get(path)
-        found[path] = (data, tuple(stat))
-        if stat.numChildren:
-            todo += [f"{path.rstrip('/')}/{child}" for child in client.get_children(path)]
+        paths, todo = todo[:READS_IN_FLIGHT], todo[READS_IN_FLIGHT:]
+        reads = {path: client.get_async(path) for path in paths if path != "/zookeeper"}
+        for path, read in reads.items():
+            data, stat = read.get()
+            found[path] = (data, tuple(stat))
+            if stat.numChildren:
+                todo += [f"{path.rstrip('/')}/{child}" for child in client.get_children(path)]
     return found
