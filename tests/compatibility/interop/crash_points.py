@@ -240,7 +240,8 @@ class Crashes:
 
     def _check(self) -> None:
         ensemble = self._ensemble
-        ensemble.start(*[i for i in ensemble.ids if i not in ensemble.processes]).wait_serving()
+        with self._load.paced():
+            ensemble.start(*[i for i in ensemble.ids if i not in ensemble.processes]).wait_serving()
         self._progress(5)
         with self._load.paused():
             clients = {i: ensemble.client(i) for i in ensemble.ids}

@@ -260,18 +260,19 @@ def test_corrupt_peer_recovers(fresh: Ensemble, resync: bool) -> None:
         damage(folder)
         promised = (folder / "acceptedEpoch").read_text()
 
-        checked = subprocess.run(
-            [sys.executable, "-m", "trioquorum", "log", "verify", str(fresh.data_dir(peer))],
-            check=False,
-            capture_output=True,
-            text=True,
-            timeout=30,
-        )
-        assert checked.returncode == 10
-        assert any(word in checked.stdout for word in ("checksum", "length", "unterminated"))
+        with load.paced():
+            checked = subprocess.run(
+                [sys.executable, "-m", "trioquorum", "log", "verify", str(fresh.data_dir(peer))],
+                check=False,
+                capture_output=True,
+                text=True,
+                timeout=30,
+            )
+            assert checked.returncode == 10
+            assert any(word in checked.stdout for word in ("checksum", "length", "unterminated"))
 
-        fresh.start(peer, options=["--resync"] * resync)
-        wait_until("the peer serves", lambda: fresh.modes()[peer] == "follower", 30)
+            fresh.start(peer, options=["--resync"] * resync)
+            wait_until("the peer serves", lambda: fresh.modes()[peer] == "follower", 30)
         progress(load, 50)
     aside = fresh.data_dir(peer) / "version-2.aside-1" if resync else folder / "quarantine"
     assert sorted(file.name for file in aside.glob("log.*"))
