@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from tests.client.recipe_kinds import admitted_beside
+from tests.kit.launcher import FAST_START, SMALL_JVM
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.recipes import Election, Lock, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut
@@ -20,29 +21,29 @@ from trioquorum.testing import ZooKeeper
 JARS = os.environ.get("CURATOR_JARS")
 SOURCE = Path(__file__).parent / "curator/Locks.java"
 PATH = "/shared"
+JVM = (*SMALL_JVM, *FAST_START)
 
 pytestmark = [
     pytest.mark.realtime,
-    pytest.mark.skipif(shutil.which("java") is None, reason="no java"),
+    pytest.mark.skipif(shutil.which("javac") is None, reason="no JDK (Debian: default-jdk-headless)"),
     pytest.mark.skipif(JARS is None, reason="CURATOR_JARS names no folder with Curator"),
 ]
+
+
+@pytest.fixture(scope="module")
+def classes(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Compile ``SOURCE`` once for all tests, and return the directory of its classes."""
+    directory = tmp_path_factory.mktemp("classes")
+    options = [*(f"-J{option}" for option in JVM), "-proc:none", "-cp", f"{JARS}/*", "-d", str(directory)]
+    subprocess.run(["javac", *options, str(SOURCE)], check=True)
+    return directory
 
 
 class Curator:
     """Curator's lock in a process of its own."""
 
-    def __init__(self, hosts: str, kind: str, log: Path) -> None:
-        command = [
-            "java",
-            "-XX:+UseSerialGC",
-            "-XX:TieredStopAtLevel=1",
-            "-cp",
-            f"{JARS}/*",
-            str(SOURCE),
-            hosts,
-            PATH,
-            kind,
-        ]
+    def __init__(self, classes: Path, hosts: str, kind: str, log: Path) -> None:
+        command = ["java", *JVM, "-cp", f"{classes}:{JARS}/*", SOURCE.stem, hosts, PATH, kind]
         with log.open("w") as errors:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, bufsize=1
@@ -81,7 +82,7 @@ def check_other_kinds(hosts: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", OURS)
-def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, kind: str) -> None:
+def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, classes: Path, kind: str) -> None:
     async def main(hosts: str, curator: Curator) -> None:
         async with connect_tcp(hosts) as client:
             ours = OURS[kind](client)
@@ -97,7 +98,7 @@ def test_recipes_are_mutually_exclusive_with_curator(tmp_path: Path, kind: str) 
             assert await curator.ask("release") == "released"
 
     with ZooKeeper() as zookeeper:
-        curator = Curator(zookeeper.hosts, kind, tmp_path / "log")
+        curator = Curator(classes, zookeeper.hosts, kind, tmp_path / "log")
         try:
             trio.run(main, zookeeper.hosts, curator)
         finally:
