@@ -98,6 +98,10 @@ class Machine(Namespaces):
     def read_journal(self):
         return self.attempt("tail -n 20 /run/journal").stdout
 
+    def host_path(self, path):
+        """Return the path under which the test's process can read one of this machine's files."""
+        return Path(f"/proc/{self.pid}/root{path}")
+
     def write(self, path, text):
         self.run(f"cat > {path}", text)
 

@@ -146,10 +146,19 @@ ADVICE = {PEER_KEY: "pass their configuration file", FILE_ACCESS: "is not readab
 """The pattern that a refusal matches, if that is not the name of the option."""
 
 
+def read_log(machine):
+    """Return the content of a server's log files, without the megabytes of preallocated zeros at the end of each."""
+    content = bytearray()
+    for path in machine.host_path(DATA_DIR).glob("version-2/log.*"):
+        with path.open("rb") as file:
+            while any(block := file.read(16_384)):  # No record of this test is as large as a block.
+                content += block
+    return content
+
+
 def count_logged_paths(servers):
     """Return how often each server's log names the paths that the commands write."""
-    count = f"cat {DATA_DIR}/version-2/log.* | grep -aoE '/(vault|created|imported)' | wc -l"
-    return [int(each.run(count)) for each in servers]
+    return [len(re.findall(rb"/(vault|created|imported)", read_log(each))) for each in servers]
 
 
 def read_state(servers, logged_at_start):
@@ -208,6 +217,7 @@ def use_commands(servers, zxids, rotation):
         succeeded, output = run_command(machine, line, right, shown)
         if not succeeded or shown not in output:
             problems.append(f"{line}:\n{output}")
+    assert read_state(servers, logged_at_start)[1] > 0, "the logs must show the writes of the accepted commands"
     return problems
 
 
