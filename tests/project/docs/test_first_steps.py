@@ -37,6 +37,7 @@ def check_out(tmp_path_factory):
 def installed(tmp_path_factory):
     """Run the tutorial's installation in a new checkout, and return the environment's ``bin``."""
     user = check_out(tmp_path_factory)
+    user.env["PIP_COMPILE"] = "0"  # Most installed modules are never imported, so their bytecode is wasted.
     user.run(blocks(TUTORIAL, "sh")[0])
     return user.directory / ".venv/bin"
 
