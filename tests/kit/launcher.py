@@ -36,8 +36,6 @@ OTHER_JARS: Final = "ZOOKEEPER_JARS"
 
 SERVER: Final = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 SMALL_JVM: Final = ("-Xmx400m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dfile.encoding=UTF-8")
-FAST_START: Final = ("-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote", "-XX:-UsePerfData")
-"""JVM options that save a fifth of the CPU time of ZooKeeper's start. A benchmark must not use them."""
 
 Kind = Literal["ours", "java", "java-3.10"]
 
@@ -132,15 +130,10 @@ def java_command(
     properties: Mapping[str, str] | None = None,
     jars_in: Path | None = None,
     *,
-    jvm: Sequence[str] | None = None,
+    jvm: Sequence[str] = SMALL_JVM,
     has_admin_port: bool = False,
 ) -> list[str]:
-    """Return the command that runs ZooKeeper's class ``main``, logging to standard error (``log4j.properties``).
-
-    The options ``jvm`` default to ``SMALL_JVM``, to which a pytest run adds ``FAST_START``.
-    """
-    if jvm is None:
-        jvm = (*SMALL_JVM, *FAST_START) if "PYTEST_CURRENT_TEST" in os.environ else SMALL_JVM
+    """Return the command that runs ZooKeeper's class ``main``, logging to standard error (``log4j.properties``)."""
     (folder / "log4j.properties").write_text(_LOG4J)
     other = jars_in or os.environ.get(OTHER_JARS)
     jars = [Path(other, "*")] if other else [*(JARS / jar for jar in _DEBIAN_JARS), *sorted(JARS.glob(_NETTY))]

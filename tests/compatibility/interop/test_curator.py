@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from tests.client.recipe_kinds import admitted_beside
-from tests.kit.launcher import FAST_START, SMALL_JVM
+from tests.kit.launcher import SMALL_JVM
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.recipes import Election, Lock, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut
@@ -21,7 +21,6 @@ from trioquorum.testing import ZooKeeper
 JARS = os.environ.get("CURATOR_JARS")
 SOURCE = Path(__file__).parent / "curator/Locks.java"
 PATH = "/shared"
-JVM = (*SMALL_JVM, *FAST_START)
 
 pytestmark = [
     pytest.mark.realtime,
@@ -34,7 +33,7 @@ pytestmark = [
 def classes(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Compile ``SOURCE`` once for all tests, and return the directory of its classes."""
     directory = tmp_path_factory.mktemp("classes")
-    options = [*(f"-J{option}" for option in JVM), "-proc:none", "-cp", f"{JARS}/*", "-d", str(directory)]
+    options = [*(f"-J{option}" for option in SMALL_JVM), "-proc:none", "-cp", f"{JARS}/*", "-d", str(directory)]
     subprocess.run(["javac", *options, str(SOURCE)], check=True)
     return directory
 
@@ -43,7 +42,7 @@ class Curator:
     """Curator's lock in a process of its own."""
 
     def __init__(self, classes: Path, hosts: str, kind: str, log: Path) -> None:
-        command = ["java", *JVM, "-cp", f"{classes}:{JARS}/*", SOURCE.stem, hosts, PATH, kind]
+        command = ["java", *SMALL_JVM, "-cp", f"{classes}:{JARS}/*", SOURCE.stem, hosts, PATH, kind]
         with log.open("w") as errors:
             self.process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, bufsize=1
