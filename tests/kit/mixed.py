@@ -55,10 +55,6 @@ class MixedEnsemble(ZookeeperGroup, Served):
     def _listed(self, i: int) -> list[str]:
         return [line for sid, line in self.server_lines.items() if sid == i or sid not in self._joining]
 
-    def __exit__(self, *_: object) -> None:
-        for server in self.servers.values():
-            server.stop()
-
     def become(self, i: int, kind: Kind, *, empty: bool = False) -> None:
         """Restart server ``i`` as implementation ``kind``, keeping its data unless ``empty`` is set."""
         self.servers[i].stop()
