@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import re
 import subprocess
 import sys
 import threading
@@ -422,14 +423,8 @@ def use(client: Client, other: AsyncClient) -> None:
         range(place.token)
 """.splitlines()
     (tmp_path / "program.py").write_text("\n".join(lines))
-    command = [
-        sys.executable,
-        "-m",
-        "mypy",
-        "--follow-imports=silent",
-        f"--cache-dir={tmp_path}",
-        tmp_path / "program.py",
-    ]
+    # With the project's own options, mypy can reuse the cache that ops/check has filled.
+    command = [sys.executable, "-m", "mypy", tmp_path / "program.py"]
     report = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    found = {int(line.split(":")[1]) for line in report.splitlines() if ": error:" in line}
+    found = set(map(int, re.findall(r"program\.py:(\d+): error:", report)))
     assert found == {number for number, line in enumerate(lines, 1) if line.endswith("# wrong")}, report
