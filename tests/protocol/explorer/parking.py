@@ -106,15 +106,18 @@ class State(NamedTuple):
         """Return the position of the leader of ``epoch``, or None if its role has ended."""
         return next((at for at, server in enumerate(self.servers) if server.leads and server.epoch == epoch), None)
 
+    def with_servers(self, servers):
+        """Return the same as ``_replace``, which would take a third of a search's time."""
+        return tuple.__new__(State, (tuple(servers), *self[1:]))
+
     def put(self, at, server):
-        return self._replace(servers=(*self.servers[:at], server, *self.servers[at + 1 :]))
+        return self.with_servers((*self.servers[:at], server, *self.servers[at + 1 :]))
 
     def update(self, at, **changes):
-        return self.put(at, self.servers[at]._replace(**changes))
+        return self.put(at, _replace(self.servers[at], **changes))
 
     def set_owner(self, owner):
-        servers = tuple(server._replace(owns_session=at == owner) for at, server in enumerate(self.servers))
-        return self._replace(servers=servers)
+        return self.with_servers([_replace(it, owns_session=at == owner) for at, it in enumerate(self.servers)])
 
     def open_rounds(self):
         """Return the epoch of each confirmation round for which a serving connection waits."""
@@ -122,7 +125,9 @@ class State(NamedTuple):
         return {server.connection.number: server.epoch for server in waiting}
 
 
+# A search has many states, but only a few distinct servers.
 _sort_key = cache(repr)
+_replace = cache(Server._replace)
 
 
 @dataclass(frozen=True)
@@ -205,7 +210,7 @@ class ParkingModel(Model):
                 continue
             if not server.epoch or self._is_past_all_quorums(state):
                 state = state.put(at, server.restart())
-        return state._replace(faults=0)
+        return state._replace(faults=0) if state.faults else state
 
     def check(self, state):
         """Do nothing, because ``step`` checks each read and each commit."""
@@ -370,9 +375,9 @@ def _canonicalize(state):
     """Forget the rounds for which no connection waits, and sort the servers, so that equivalent states are equal."""
     rounds = state.open_rounds()
     servers = [
-        it._replace(answered_rounds=tuple(each for each in it.answered_rounds if each in rounds))
+        _replace(it, answered_rounds=tuple(each for each in it.answered_rounds if each in rounds))
         if it.answered_rounds
         else it
         for it in state.servers
     ]
-    return state._replace(servers=tuple(sorted(servers, key=_sort_key)))
+    return state.with_servers(sorted(servers, key=_sort_key))
