@@ -8,10 +8,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import pytest
-from playwright.sync_api import Browser, ConsoleMessage, Page, Request, Route, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, Route, ViewportSize, expect, sync_playwright
 
 from tests.kit.children import child_commands
 
@@ -22,6 +22,8 @@ WITHIN_MS = 30_000
 """Timeout for an element to appear on the page."""
 
 expect.set_options(timeout=WITHIN_MS)
+
+VIEWPORT: ViewportSize = {"width": 1280, "height": 800}
 
 STATIC = Path(__file__).parents[2] / "trioquorum" / "admin" / "static"
 
@@ -88,16 +90,14 @@ class RunningEnsemble(Started):
 
 
 class Watched:
-    """A browser page that records problems: errors, and requests to hosts outside the ensemble."""
+    """A browser page that records its errors and warnings in ``problems``."""
 
     def __init__(self, page: Page) -> None:
         self.page = page
         self.problems: list[str] = []
-        self.requests: list[str] = []
         page.set_default_timeout(WITHIN_MS)
         page.on("pageerror", lambda error: self.problems.append(f"error: {error}"))
         page.on("console", self._said)
-        page.on("request", self._asked)
 
     def _said(self, message: ConsoleMessage) -> None:
         # A peer that is down refuses connections; Chromium says so, and the page shows it. What has no address is what
@@ -106,8 +106,19 @@ class Watched:
         if message.type in ("error", "warning") and not expected:
             self.problems.append(f"{message.type}: {message.text} at {message.location}")
 
-    def _asked(self, request: Request) -> None:
-        self.requests.append(request.url)
+    def record_requests(self) -> list[str]:
+        """Return a list that receives the URL of each later request."""
+        urls: list[str] = []
+        self.page.on("request", lambda request: urls.append(request.url))
+        return urls
+
+    def open_ensemble(self, url: str) -> None:
+        """Load the page of a three-peer ensemble, and wait until all peers serve."""
+        self.page.goto(url)
+        self.reset_faults()
+        self.leader()
+        for peer in (1, 2, 3):
+            self.page.wait_for_selector(f'.peer[data-peer="{peer}"].serving')
 
     def role(self, peer: int) -> str:
         """Return the role that the diagram shows for ``peer``."""
@@ -175,21 +186,36 @@ def browser() -> Iterator[Browser]:
 @pytest.fixture
 def blank(browser: Browser) -> Iterator[Watched]:
     """Yield an empty page in a new browser context."""
-    context = browser.new_context(viewport={"width": 1280, "height": 800}, accept_downloads=True)
+    context = browser.new_context(viewport=VIEWPORT, accept_downloads=True)
     yield Watched(context.new_page())
     context.close()
 
 
+@pytest.fixture(scope="module")
+def shared_tab(browser: Browser) -> Iterator[Watched]:
+    """Yield the tab of ``opened``. A module's tests share it, because a new tab must compile all scripts again."""
+    with browser.new_context(viewport=VIEWPORT, accept_downloads=True) as context:
+        yield Watched(context.new_page())
+
+
 @pytest.fixture
-def opened(blank: Watched, running: RunningEnsemble) -> Iterator[Watched]:
-    """Yield the page of a serving ensemble, and check at teardown that it recorded no problems."""
-    blank.page.goto(running.url)
-    blank.reset_faults()
-    blank.leader()
-    for peer in (1, 2, 3):
-        blank.page.wait_for_selector(f'.peer[data-peer="{peer}"].serving')
-    yield blank
-    assert blank.problems == []
+def opened(shared_tab: Watched, running: RunningEnsemble) -> Iterator[Watched]:
+    """Yield the freshly loaded page of a serving ensemble, and check at teardown that it recorded no problems.
+
+    The tab's size, media features and storage are reset for each test. A test that installs a clock, a route or a
+    lasting event handler must use ``blank`` instead.
+    """
+    page = shared_tab.page
+    page.set_viewport_size(VIEWPORT)
+    page.emulate_media(color_scheme="light", reduced_motion="no-preference")
+    shared_tab.problems.clear()
+    try:
+        shared_tab.open_ensemble(running.url)
+        yield shared_tab
+        assert shared_tab.problems == []
+    finally:
+        page.goto(urljoin(running.url, "/icon.svg"))  # This closes the page's connections, but keeps its origin.
+        page.evaluate("localStorage.clear(); sessionStorage.clear()")
 
 
 @pytest.fixture(scope="module")

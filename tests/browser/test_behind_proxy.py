@@ -128,6 +128,7 @@ def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLConte
 
     context = browser.new_context(ignore_https_errors=True)
     watched = Watched(context.new_page())
+    requests = watched.record_requests()
     watched.page.goto(f"{url}/#token={TOKEN}")
     watched.page.wait_for_selector('.peer[data-role="standalone"].serving')
     watched.tab("tree")
@@ -135,4 +136,4 @@ def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLConte
     expect(watched.page.locator('.label[data-path="/zookeeper"]')).to_be_visible()
     context.close()
     assert watched.problems == []
-    assert {each.partition(":")[0] for each in watched.requests} <= {"https", "wss"}
+    assert {each.partition(":")[0] for each in requests} <= {"https", "wss"}

@@ -197,12 +197,13 @@ def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, end
     assert modules.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == [end]
 
 
-def test_peers_are_not_shown_as_failed_while_the_page_connects(opened):
+def test_peers_are_not_shown_as_failed_while_the_page_connects(blank, running):
     """This includes a peer that ended and was restarted before the page opened."""
-    page, leader = opened.page, opened.leader()
-    opened.order(leader, "kill")
-    opened.wait_role(leader, "unreachable")
-    opened.order(leader, "restart")
+    blank.open_ensemble(running.url)
+    page, leader = blank.page, blank.leader()
+    blank.order(leader, "kill")
+    blank.wait_role(leader, "unreachable")
+    blank.order(leader, "restart")
     expect(page.locator(".peer.serving")).to_have_count(3)
     page.clock.set_fixed_time(page.evaluate("Date.now()") / 1000)
     page.route_web_socket(re.compile("/feed"), lambda socket: None)
@@ -215,10 +216,11 @@ def test_peers_are_not_shown_as_failed_while_the_page_connects(opened):
     page.clock.set_fixed_time(page.evaluate("Date.now()") / 1000 + 10)
     expect(page.locator(".peer.gone")).to_have_count(3)
     expect(page.locator(".matter.gone").first).to_contain_text("this machine reaches its admin port")
+    assert blank.problems == []
 
 
-def test_page_needs_no_emoji_font(opened):
+def test_page_needs_no_emoji_font(modules):
     text = "".join(file.read_text("utf-8") for file in FOLDER.rglob("*") if file.suffix in (".js", ".css", ".html"))
     signs = "".join({each for each in text if not each.isascii()})
     assert "★" in signs
-    assert opened.page.evaluate(r"(signs) => signs.match(/\p{Emoji}/gu)", signs) is None
+    assert modules.evaluate(r"(signs) => signs.match(/\p{Emoji}/gu)", signs) is None

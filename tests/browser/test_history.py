@@ -252,8 +252,8 @@ def test_recording_with_unknown_frames_is_displayed(opened: Watched, tmp_path: P
     assert page.locator(".log img").count() == 0
 
 
-def test_event_log_is_bounded_and_keeps_elections(opened: Watched) -> None:
-    found = opened.page.evaluate(
+def test_event_log_is_bounded_and_keeps_elections(modules: Page) -> None:
+    found = modules.evaluate(
         """async () => {
             const { PeerLog } = await import("/model/log.js");
             const { blank, fold } = await import("/model/state.js");
@@ -288,8 +288,8 @@ def test_event_log_is_bounded_and_keeps_elections(opened: Watched) -> None:
     assert found["sorted"] is True
 
 
-def test_past_link_state_is_derived_from_retained_events(opened: Watched) -> None:
-    links = opened.page.evaluate(
+def test_past_link_state_is_derived_from_retained_events(modules: Page) -> None:
+    links = modules.evaluate(
         """async () => {
             const { PeerLog } = await import("/model/log.js");
             const log = new PeerLog(1);
@@ -395,9 +395,9 @@ def test_token_is_removed_from_url(blank: Watched, guarded: str) -> None:
     assert blank.problems == []
 
 
-def test_event_duplicated_in_history_is_still_applied(opened: Watched) -> None:
+def test_event_duplicated_in_history_is_still_applied(modules: Page) -> None:
     """Events that are still queued when a history is built are in the history, and then arrive again."""
-    found = opened.page.evaluate(
+    found = modules.evaluate(
         """async () => {
             const { Model } = await import("/model/model.js");
             const model = new Model();

@@ -25,17 +25,19 @@ ELECTION_WITHIN_MS = 20_000
 """Timeout from killing the leader until the page shows the new one. An idle machine needs well under a second."""
 
 
-def test_page_loads_without_errors_or_external_requests(opened: Watched) -> None:
-    page = opened.page
+def test_page_loads_without_errors_or_external_requests(blank: Watched, running: RunningEnsemble) -> None:
+    page, requests = blank.page, blank.record_requests()
+    blank.open_ensemble(running.url)
     expect(page.locator("#summary")).to_contain_text("3 of 3 peers serve")
     for tab in ("election", "charts", "tree", "tasks", "events"):
-        opened.tab(tab)
+        blank.tab(tab)
         expect(page.locator(f".view-{tab}")).to_be_visible()
-    assert {urlsplit(url).hostname for url in opened.requests} == {"127.0.0.1"}
-    assert all(urlsplit(url).scheme in ("http", "ws") for url in opened.requests)
-    opened.tab("election")
+    assert {urlsplit(url).hostname for url in requests} == {"127.0.0.1"}
+    assert all(urlsplit(url).scheme in ("http", "ws") for url in requests)
+    blank.tab("election")
     expect(page.locator(".election-summary")).to_contain_text("was elected in round")
     expect(page.locator(".sequence .seq-vote_heard").first).to_be_attached()
+    assert blank.problems == []
 
 
 def test_keyboard_navigation_and_control_labels(opened: Watched) -> None:
