@@ -100,7 +100,7 @@ def test_run_survives_each_fault_kind(kind: str) -> None:
 @pytest.mark.long
 def test_campaign_summary_totals_reports() -> None:
     reports: list[Report] = []
-    summary = campaign(range(3), Choice(safety_s=1.0, peers=3, workloads=("register",)), jobs=1, done=reports.append)
+    summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=reports.append)
     assert [report.plan.seed for report in reports] == [0, 1, 2]
     assert summary.seeds == 3
     assert summary.failures == []
