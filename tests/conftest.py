@@ -82,14 +82,6 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.timeout(timeout_s), append=False)
 
 
-def pytest_collection_finish():
-    """Hide the collected tests and the imported modules from the garbage collector.
-
-    A server runs a full collection whenever it replaces its tree, which would otherwise traverse all of them.
-    """
-    gc.freeze()
-
-
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers():
     return count_workers(usable_cores(), read_usable_memory())

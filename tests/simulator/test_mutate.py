@@ -2,7 +2,6 @@
 
 import ast
 import builtins
-import gc
 import os
 import signal
 import subprocess
@@ -247,7 +246,6 @@ def test_check_that_does_not_return_fails(run, failure):
 @pytest.mark.nightly
 def test_seed_catches_bug_in_the_leader(tmp_path):
     file = "trioquorum/zab/leader.py"
-    gc.unfreeze()  # The planter cannot find frozen functions, and tests/conftest.py has frozen those of the product.
     planter = Planter({file: (ROOT / file).read_bytes()})
     bug = next(it for it in planter.bugs if it.kind == "never" and it.function == "Leader._commit_point")
     hunter = Hunter(planter, Journal(tmp_path, planter.bugs), 60)
