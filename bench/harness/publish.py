@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from bench.harness import data_files, machine, tables
 from bench.harness.data_files import COMPILED, JAVA, PURE, ROUNDS_MIN, Series
-from bench.servers import comparators, java
+from bench.servers import comparators, java, syncobj
 from tests.kit.launcher import OTHER_JARS
 from trioquorum import __version__
 
@@ -110,7 +110,8 @@ def _time_compilation(command: Sequence[str]) -> float:
 
 def _describe_machine(series: Sequence[Series]) -> dict[str, Any]:
     """Describe the machine and the versions of the measured servers."""
-    servers = {java.JavaZooKeeper.name if it.server == JAVA else it.server for it in series}
+    names = {JAVA: java.JavaZooKeeper.name, "pysyncobj": syncobj.PySyncObj.name}
+    servers = {names.get(it.server, it.server) for it in series}
     facts = comparators.describe(Path(tempfile.gettempdir()), servers)
     del facts["build"]
     return facts

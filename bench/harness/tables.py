@@ -12,7 +12,7 @@ import msgspec
 
 from bench.harness import data_files
 from bench.harness.data_files import COMPILED, JAVA, PURE
-from bench.harness.report import number, spread, table
+from bench.harness.report import FLOOR, number, spread, table
 
 CPU: Final = "CPU µs per unit"
 RATE: Final = "rate_per_s"
@@ -61,7 +61,7 @@ _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 
 TABLES: Final = {
     "throughput": Table(
-        "operations per second", {label: (*load, RATE) for label, load in _LOADS.items()}, (*SERVERS, "etcd"), 1
+        "operations per second", {label: (*load, RATE) for label, load in _LOADS.items()}, (*SERVERS, "etcd", FLOOR), 1
     ),
     "latency": Table(
         "milliseconds",

@@ -45,6 +45,13 @@ def test_published_run_is_complete_and_compares_with_the_pinned_release(run):
     assert setup.get("zookeeper") == (pinned if run in tables.RUNS_WITH_ZOOKEEPER else None)
 
 
+@pytest.mark.parametrize("run", publish.RUNS)
+def test_published_run_names_the_version_of_each_compared_server(run):
+    setup, series = data_files.read(publish.RESULTS / f"{run}.jsonl")
+    versioned = {"zookeeper", "etcd", "pysyncobj"}
+    assert versioned & setup.keys() == versioned & {it.server.lower() for it in series}
+
+
 def test_every_table_has_a_place():
     text = "".join(page.read_text() for page in publish.PAGES)
     assert [name for name in tables.generate(publish.RESULTS) if text.count(f"<!-- table: {name} -->") != 1] == []
