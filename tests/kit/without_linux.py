@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import trio._core._io_epoll as trio_io
 
-from trioquorum import portable
+from trioquorum.portable import files, memory, sockets
 
 MISSING = {
     os: (
@@ -36,10 +36,10 @@ def remove() -> None:
         for name in names:
             if hasattr(module, name):
                 delattr(module, name)
-    portable.LINUX = False
-    portable._FALLOCATE = None
+    sockets.LINUX = memory.LINUX = False
+    files._FALLOCATE = None
     # The probe for overlapping listeners assumes the bind rules of BSD; a Linux kernel would report our own listeners.
-    portable._overlapping_hosts = lambda *_: ()
+    sockets._overlapping_hosts = lambda *_: ()
 
 
 remove()

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from trioquorum import portable
+from trioquorum.portable import sockets
 from trioquorum.storage.disk import RealDisk
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
@@ -33,8 +33,8 @@ async def test_log_thread_sleeps_once_per_write(tmp_path):
         os.sched_setaffinity(log_thread.native_id, core)
         os.sched_setaffinity(0, core)
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        poll = portable.new_poll()
-        poll.register(file.done, portable.POLLIN)
+        poll = sockets.new_poll()
+        poll.register(file.done, sockets.POLLIN)
         for _ in range(9):
             before = count_sleeps(log_thread)
             file.start_write(b"a")
@@ -59,7 +59,7 @@ async def test_log_thread_sleeps_once_per_write(tmp_path):
 async def test_blocking_wakeup_waits_until_it_is_set(has_eventfd, monkeypatch):
     if not has_eventfd:
         monkeypatch.delattr(os, "eventfd")
-    with closing(portable.new_wakeup(blocking=True)) as wakeup:
+    with closing(sockets.new_wakeup(blocking=True)) as wakeup:
         assert os.get_blocking(wakeup.fd)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.to_thread.run_sync, wakeup.clear)
@@ -87,7 +87,7 @@ async def test_write_path_reads_the_clock_without_trios_wrappers(autojump_clock)
 
 
 def test_closed_wakeup_does_not_write_to_the_file_that_reuses_its_descriptor(tmp_path):
-    wakeup = portable.new_wakeup(blocking=True)
+    wakeup = sockets.new_wakeup(blocking=True)
     wakeup.close()
     with (tmp_path / "file").open("wb"), pytest.raises(OSError, match=r"Bad file descriptor|not a socket"):
         wakeup.set()

@@ -141,7 +141,7 @@ def test_terminal_hangup_stops_server_cleanly(tmp_path: Path) -> None:
 
 SHOW = """
 import resource
-from trioquorum.portable import raise_open_file_limit
+from trioquorum.portable.processes import raise_open_file_limit
 raise_open_file_limit()
 print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """

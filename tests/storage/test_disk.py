@@ -17,8 +17,8 @@ import trio
 import trio.testing
 
 from tests.storage.kit import OnDisk
-from trioquorum import portable
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
+from trioquorum.portable import WINDOWS, files
 from trioquorum.storage import disk as disk_module, disk as settling
 from trioquorum.storage.disk import LOCK_FILE, RealDisk, make_durable, sync_directory
 from trioquorum.storage.disk_interface import Disk
@@ -113,7 +113,7 @@ async def test_prepared_write_saves_a_flush(real: RealDisk, monkeypatch: pytest.
         flushed.append(Path(f"/proc/self/fd/{fd}").readlink().name)
         os.fsync(fd)
 
-    for module in (disk_module, portable):
+    for module in (disk_module, files):
         monkeypatch.setattr(module, "flush_file", note)
     folder = real.path.name
     await real.prepare_write("currentEpoch", b"7")
@@ -235,7 +235,7 @@ def _reserve_nothing(patch: pytest.MonkeyPatch, error: int) -> None:
         ctypes.set_errno(error)
         return -1
 
-    patch.setattr(portable, "_FALLOCATE", refuse)
+    patch.setattr(files, "_FALLOCATE", refuse)
 
 
 @pytest.mark.realtime
@@ -257,7 +257,7 @@ async def test_partial_preallocation_is_released_on_a_full_disk(real, monkeypatc
         ctypes.set_errno(error)
         return -1
 
-    monkeypatch.setattr(portable, "_FALLOCATE", allocate_half)
+    monkeypatch.setattr(files, "_FALLOCATE", allocate_half)
     file = await real.create("log.1")
     await file.append(b"abc")
     assert await real.size("log.1") == 3
@@ -285,7 +285,7 @@ def _fail_flushes(patch: pytest.MonkeyPatch, error: int, times: int = sys.maxsiz
 
 
 def test_sync_write_flag_is_disabled_without_block_device() -> None:
-    assert portable.sync_write_flag(Path("/proc")) == 0
+    assert files.sync_write_flag(Path("/proc")) == 0
 
 
 @pytest.mark.parametrize("code", [errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM])
@@ -294,9 +294,9 @@ def test_kernel_without_pwritev2_gets_separate_flushes(tmp_path, monkeypatch, co
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(os, "major", lambda _: 8)
-    assert portable.sync_write_flag(tmp_path) == os.RWF_DSYNC
+    assert files.sync_write_flag(tmp_path) == os.RWF_DSYNC
     monkeypatch.setattr(os, "pwritev", unsupported)
-    assert portable.sync_write_flag(tmp_path) == 0
+    assert files.sync_write_flag(tmp_path) == 0
 
 
 @pytest.fixture(params=[0, os.RWF_DSYNC], ids=["two calls", "one call"])
@@ -593,7 +593,7 @@ def fail_flushes(monkeypatch, number):
     def fail(_fd):
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(portable, "flush_file", fail)
+    monkeypatch.setattr(files, "flush_file", fail)
 
 
 @needs_proc
@@ -602,7 +602,7 @@ def test_sync_directory_flushes_the_directory(tmp_path, flushed):
     assert flushed == [tmp_path]
 
 
-flushes_directories = pytest.mark.skipif(portable.WINDOWS, reason="not applicable: Windows cannot flush a directory")
+flushes_directories = pytest.mark.skipif(WINDOWS, reason="not applicable: Windows cannot flush a directory")
 
 
 @flushes_directories

@@ -16,7 +16,7 @@ from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import invariant
 from trioquorum.polling.dispatch import PolledSockets, Ready
 from trioquorum.polling.poller import polled_sockets, run
-from trioquorum.portable import POLLIN
+from trioquorum.portable.sockets import POLLIN
 from trioquorum.transport import FrameHandler
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 

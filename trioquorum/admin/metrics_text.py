@@ -7,7 +7,7 @@ from typing import Any, Final
 from trioquorum.admin.http import Answer
 from trioquorum.metrics.catalog import QUANTILE, QUANTILES, SUMMARY, TEXT, find_metric
 from trioquorum.metrics.collector import Summary
-from trioquorum.portable import resident_bytes
+from trioquorum.portable.memory import resident_bytes
 
 EXPORTED_QUANTILES: Final = ("p50", "p90", "p99")
 """The quantiles that ZooKeeper's provider exports."""

@@ -23,7 +23,8 @@ from trioquorum.past.history import HistoryQuery, answer
 from trioquorum.past.known_clients import KnownClients
 from trioquorum.past.log_cursor import Files
 from trioquorum.past.timeline import HistoryUnavailable
-from trioquorum.portable import limit_data_bytes, lower_priority, private_bytes
+from trioquorum.portable.memory import limit_data_bytes, private_bytes
+from trioquorum.portable.processes import lower_priority
 from trioquorum.process.printable import json_line
 
 NICENESS: Final = 10

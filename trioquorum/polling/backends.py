@@ -11,7 +11,7 @@ import trio
 
 from trioquorum.polling.nested_epoll import NestedEpoll
 from trioquorum.polling.simulated import SimulatedPoll
-from trioquorum.portable import POLLIN, POLLOUT, has_epoll, new_poll
+from trioquorum.portable.sockets import POLLIN, POLLOUT, has_epoll, new_poll
 
 if TYPE_CHECKING:
     Epoll = select.epoll

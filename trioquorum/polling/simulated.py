@@ -8,11 +8,11 @@ import errno
 
 import trio
 
-from trioquorum.portable import POLLIN
+from trioquorum.portable.sockets import POLLIN
 
 
 class SimulatedWakeup:
-    """A ``portable.Wakeup`` that is set from the event loop's own thread."""
+    """A ``portable.sockets.Wakeup`` that is set from the event loop's own thread."""
 
     def __init__(self) -> None:
         self.fd = -1

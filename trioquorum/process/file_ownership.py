@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from trioquorum.portable import set_owner, user_id
+from trioquorum.portable.files import set_owner
+from trioquorum.portable.processes import user_id
 
 
 @contextmanager

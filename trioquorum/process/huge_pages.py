@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from trioquorum.polling.timers import sleep_aligned
-from trioquorum.portable import resident_bytes
+from trioquorum.portable.memory import resident_bytes
 
 THP_SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 POLL_S: Final = 5.0

@@ -18,7 +18,7 @@ import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, DiskFailed, StorageError, leaves
 from trioquorum.invariants import InvariantViolation
-from trioquorum.portable import has_terminal, is_hangup, python_executable, shutdown_signals
+from trioquorum.portable.processes import has_terminal, is_hangup, python_executable, shutdown_signals
 from trioquorum.process.huge_pages import collapse_memory
 from trioquorum.process.output import QueuedStream
 from trioquorum.transport import Address

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
 from trioquorum.events import Audited, Event, Events, EventSink, OutputDropped
-from trioquorum.portable import open_file
+from trioquorum.portable.files import open_file
 from trioquorum.process.clocks import utc_timestamp
 from trioquorum.process.output import QueuedStream
 from trioquorum.process.printable import json_line

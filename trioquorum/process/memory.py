@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from trioquorum.portable import can_measure_memory, memory_rlimits, private_bytes, resident_bytes
+from trioquorum.portable.memory import can_measure_memory, memory_rlimits, private_bytes, resident_bytes
 
 PROC_CGROUP: Final = Path("/proc/self/cgroup")
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")

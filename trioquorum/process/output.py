@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Generic, TextIO, TypeVar
 
-from trioquorum.portable import after_fork
+from trioquorum.portable.processes import after_fork
 
 LOG: Final = "log"
 AUDIT: Final = "audit"

@@ -10,7 +10,8 @@ import trio
 
 from trioquorum.events import ClientsListening, Established, Event, EventSink, PeerStarted, ReadOnlyBegan, StateChanged
 from trioquorum.polling.backends import missing_trio_internals
-from trioquorum.portable import blocks_read, send_unix_datagram
+from trioquorum.portable.processes import blocks_read
+from trioquorum.portable.sockets import send_unix_datagram
 from trioquorum.process.build import describe_build
 from trioquorum.process.log import log_line
 from trioquorum.transport import WILDCARD_HOSTS, Address

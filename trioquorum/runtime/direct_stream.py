@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import anyio
 from anyio.abc import ByteStream, SocketAttribute, SocketStream
 
-from trioquorum.portable import ASYNCIO_LACKS_READINESS
+from trioquorum.portable.sockets import ASYNCIO_LACKS_READINESS
 from trioquorum.runtime.loops import on_trio
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Final
 from trioquorum.metrics.catalog import QUANTILES
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import OPS_MASK, ServerStats, Traffic, total
-from trioquorum.portable import open_files_max
+from trioquorum.portable.processes import open_files_max
 from trioquorum.process.build import BUILD, build_date
 from trioquorum.process.output import AUDIT, DROPPED_LINES, LOG
 from trioquorum.server.admission import ClientSide

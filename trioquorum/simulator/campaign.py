@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from trioquorum.errors import leaves
-from trioquorum.portable import signal_blocked
+from trioquorum.portable.processes import signal_blocked
 from trioquorum.process.cores import usable_cores
 from trioquorum.simulator.plan import KINDS, Plan, draw
 from trioquorum.simulator.simulation import Report, simulate

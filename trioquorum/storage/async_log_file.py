@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
-from trioquorum.portable import shell_quote, user_id
+from trioquorum.portable.processes import shell_quote, user_id
 from trioquorum.storage.system import SYSTEM, System
 
 PREALLOCATE_MARGIN_BYTES: Final = 4096

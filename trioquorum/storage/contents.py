@@ -27,7 +27,7 @@ import msgspec
 
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
-from trioquorum.portable import shell_quote
+from trioquorum.portable.processes import shell_quote
 from trioquorum.storage.advice import Diagnosis, Remedy
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.provenance import ORIGIN_FILE

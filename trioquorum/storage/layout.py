@@ -26,7 +26,8 @@ import msgspec
 
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
-from trioquorum.portable import flush_file, open_file, shell_quote
+from trioquorum.portable.files import flush_file, open_file
+from trioquorum.portable.processes import shell_quote
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.contents import BACKUP_MANIFEST, explain_missing_data, lacks_logs, require_no_data_nearby
 from trioquorum.storage.disk import RealDisk, sync_directory

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import StorageError
-from trioquorum.portable import copy_mode, make_private_directory
+from trioquorum.portable.files import copy_mode, make_private_directory
 from trioquorum.storage.disk import RealDisk, persist
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 

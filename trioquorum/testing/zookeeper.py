@@ -1,4 +1,4 @@
-"""A real ZooKeeper for a test: this package's server on a TCP port, in a thread of the test's own process.
+"""The test server: a trioquorum server on a TCP port, in a thread of the test's own process.
 
 ::
 
@@ -30,7 +30,7 @@ from trioquorum.client.walk import call_for_each, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
 from trioquorum.pipeline.leader import LeaderService
-from trioquorum.portable import after_fork, open_files_max, raise_open_file_limit
+from trioquorum.portable.processes import after_fork, open_files_max, raise_open_file_limit
 from trioquorum.process.clocks import monotonic_s
 from trioquorum.process.lifecycle import explain
 from trioquorum.process.trio_thread import TrioThread
@@ -53,7 +53,7 @@ OPEN_FILES_MIN: Final = 1024
 
 
 class ZooKeeper:
-    """A real ZooKeeper server or ensemble for tests, in a thread of this process and with its data in memory.
+    """A trioquorum server or ensemble for tests, in a thread of this process and with its data in memory.
 
     Example::
 

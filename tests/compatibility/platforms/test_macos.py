@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from trioquorum import portable
 from trioquorum.admin.metrics_text import of_this_process
 from trioquorum.client.blocking import Client
-from trioquorum.portable import flush_data, flush_file, new_wakeup
+from trioquorum.portable import processes, sockets
+from trioquorum.portable.files import flush_data, flush_file
+from trioquorum.portable.sockets import new_wakeup
 from trioquorum.server.addresses import bind_socket
 from trioquorum.testing import ZooKeeper
 from trioquorum.tools.backup import archive
@@ -130,7 +131,7 @@ async def test_peer_port_survives_a_reset_before_accept(reset_connections):
 
 @pytest.fixture
 def not_linux(monkeypatch):
-    monkeypatch.setattr(portable, "LINUX", False)
+    monkeypatch.setattr(sockets, "LINUX", False)
 
 
 @pytest.mark.usefixtures("not_linux")
@@ -189,7 +190,7 @@ def test_open_file_limit_is_raised_when_the_hard_limit_is_refused(soft, hard, gr
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
     monkeypatch.setattr(resource, "setrlimit", set_as_macos)
-    portable.raise_open_file_limit()
+    processes.raise_open_file_limit()
     assert limits == [expected, hard]
 
 

@@ -321,7 +321,7 @@ async def test_partly_received_requests_are_shed_by_size_except_for_the_largest(
 CAPPED = """
 import resource
 from trioquorum.wire.quorum import QuorumPacket, encode_packets
-from trioquorum.portable import memory_rlimits
+from trioquorum.portable.memory import memory_rlimits
 packet = QuorumPacket(2, 1, bytes(64 << 20))
 resource.setrlimit(resource.RLIMIT_DATA, (1 << 40, 1 << 40))
 [used] = [used for name, used, _ in memory_rlimits() if name == "RLIMIT_DATA"]

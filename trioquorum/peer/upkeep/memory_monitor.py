@@ -30,7 +30,7 @@ from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.service import Service
 from trioquorum.pipeline.stats import ServerStats
 from trioquorum.polling.timers import sleep_aligned
-from trioquorum.portable import release_free_memory
+from trioquorum.portable.memory import release_free_memory
 from trioquorum.process.memory import MemoryUsage
 from trioquorum.server.admission import ClientSide
 from trioquorum.tree.data_tree import DataTree

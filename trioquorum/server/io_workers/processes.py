@@ -12,7 +12,7 @@ import trio
 
 from trioquorum.events import Events, FrontEnded
 from trioquorum.polling.dispatch import PolledSockets, Ready
-from trioquorum.portable import open_files_max
+from trioquorum.portable.processes import open_files_max
 from trioquorum.process.lifecycle import start_python, wait_or_kill
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.io_workers.sockets import WorkerLink, WorkerSocket

@@ -6,7 +6,7 @@ import socket
 from typing import Final
 
 from trioquorum.polling.dispatch import PolledSockets, Ready
-from trioquorum.portable import POLLERR, POLLHUP, POLLIN, POLLOUT
+from trioquorum.portable.sockets import POLLERR, POLLHUP, POLLIN, POLLOUT
 from trioquorum.server.io_workers import records
 
 _BROKEN: Final = POLLIN | POLLHUP | POLLERR

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from trioquorum import portable
 from trioquorum.client.blocking import Client, Lock
+from trioquorum.portable import files, sockets
 from trioquorum.process.build import BUILD
 from trioquorum.testing import ServerFailed, ZooKeeper
 
@@ -92,23 +92,23 @@ def test_server_survives_connections_reset_before_accept(zookeeper, zookeeper_cl
 
 
 def test_select_poll_handles_more_sockets_than_select_limit(monkeypatch):
-    monkeypatch.setattr(portable, "SELECT_SOCKETS_MAX", 2)
-    poll = portable.SelectPoll()
+    monkeypatch.setattr(sockets, "SELECT_SOCKETS_MAX", 2)
+    poll = sockets.SelectPoll()
     with ExitStack() as stack:
-        wakeups = [stack.enter_context(closing(portable.new_wakeup())) for _ in range(5)]
+        wakeups = [stack.enter_context(closing(sockets.new_wakeup())) for _ in range(5)]
         for wakeup in wakeups:
-            poll.register(wakeup.fd, portable.POLLIN)
+            poll.register(wakeup.fd, sockets.POLLIN)
         assert poll.poll(0) == []
         for wakeup in wakeups:
             wakeup.set()
         poll.modify(wakeups[0].fd, 0)
         poll.unregister(wakeups[1].fd)
-        expected = [(wakeup.fd, portable.POLLIN) for wakeup in wakeups[2:]]
+        expected = [(wakeup.fd, sockets.POLLIN) for wakeup in wakeups[2:]]
         assert any(sorted(poll.poll(0)) == sorted(expected) for _ in range(10_000))
 
 
 def test_private_file_can_be_opened_by_another_library():
-    with portable.private_file(b"a\nb") as path, Path(path).open("rb") as file:
+    with files.private_file(b"a\nb") as path, Path(path).open("rb") as file:
         assert file.read() == b"a\nb"
 
 

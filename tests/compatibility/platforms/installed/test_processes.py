@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 from trioquorum.cli import app
 from trioquorum.errors import StorageError
-from trioquorum.portable import python_executable
+from trioquorum.portable.processes import python_executable
 from trioquorum.storage.disk import RealDisk
 from trioquorum.tools.local.ensemble import PeerProcesses, assign_ports, peers_toml
 
