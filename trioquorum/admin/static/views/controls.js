@@ -1,5 +1,5 @@
 // The controls of `trioquorum ensemble` and the simulator: kill, pause, restart and partition peers.
-import { encode } from "../lib/msgpack/index.mjs";
+import { encode } from "../net/msgpack.js";
 import { framesOf, protocols, socketUrl } from "../net/feed.js";
 import { button, colour, el } from "./dom.js";
 import { leaderOf } from "../model/diagnosis.js";
