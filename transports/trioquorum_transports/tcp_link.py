@@ -47,6 +47,15 @@ class TcpLink:
         """The address of the remote end, as ``tcp://host:port``."""
         return self._framed.remote
 
+    @property
+    def source(self) -> str:
+        """The address of the local end, as ``host:port``, or an empty string if the connection has failed."""
+        try:
+            name = self._framed.socket.getsockname()
+        except OSError:
+            return ""
+        return f"{name[0]}:{name[1]}"
+
     async def send(self, frame: bytes) -> None:
         """Send one frame. Cancellation after a partial send breaks the link for both ends.
 

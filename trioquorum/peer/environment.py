@@ -124,10 +124,10 @@ def peer_transports(config: ServerConfig, env: Surroundings) -> Transports:
     return transports.wrapped(partial(GuardedTransport, config)) if config.peer_tls or config.peer_sasl else transports
 
 
-def peer_dialects(config: ServerConfig, env: Surroundings) -> PeerDialects:
+def peer_dialects(config: ServerConfig, env: Surroundings, events: Events | None = None) -> PeerDialects:
     """Return the protocol negotiation and authentication state for links between peers."""
     votes = config.me is not None and config.me.role != "observer"
-    return PeerDialects(PeerAuthenticator(config.peer_sasl, env.nonce, votes=votes))
+    return PeerDialects(PeerAuthenticator(config.peer_sasl, env.nonce, votes=votes, events=events))
 
 
 def open_disks(config: ServerConfig, stack: ExitStack) -> tuple[Disk, Disk]:
@@ -148,7 +148,7 @@ def open_disks(config: ServerConfig, stack: ExitStack) -> tuple[Disk, Disk]:
 
 
 def service_options(
-    config: ServerConfig, wall_ms: Callable[[], int], nonce: Callable[[], str], audit: Audit | None
+    config: ServerConfig, wall_ms: Callable[[], int], nonce: Callable[[], str], events: Events
 ) -> ServiceOptions:
     """Build the options for this peer's services; ``wall_ms`` is the wall clock, ``nonce`` yields random tokens."""
     return ServiceOptions(
@@ -160,9 +160,14 @@ def service_options(
         throttles=config.throttles,
         clock=trio.lowlevel.current_clock().current_time,  # One Python call; ``trio.current_time`` makes three.
         wall_ms=wall_ms,
-        audit=audit,
+        audit=create_audit_logger(config, events),
         auth=Authentication(
-            config.auth, nonce, config.super_digest, x509=config.asks_for_certificates, data_dir=config.data_dir
+            config.auth,
+            nonce,
+            config.super_digest,
+            x509=config.asks_for_certificates,
+            data_dir=config.data_dir,
+            events=events,
         ),
         # A standalone server gains nothing from local sessions.
         local_sessions=config.local_sessions and bool(config.peers),

@@ -22,6 +22,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.errors import Code, RequestFailed, TrioquorumError, leaves
 from trioquorum.tools.monitor.status import query_four_letter_word
 from trioquorum.transport import Address
+from trioquorum.wire.sasl import match_password
 
 PROBE_TIMEOUT_S: Final = 10.0
 
@@ -129,8 +130,20 @@ def changed_behaviour(live: Behaviour, config: ServerConfig) -> Iterator[str]:
         if live.ignores_acls and live.requires_certificate:
             remedy = f"set X509AuthenticationProvider.superUser if your certificate is a superuser's, or else {remedy}"
         yield f"the servers {'ignore' if live.ignores_acls else 'check'} ACLs, unlike this file; {remedy}"
-    if live.sasl_login is not None and config.auth.sasl_users.get(live.sasl_login[0]) != live.sasl_login[1]:
-        yield f"the SASL user {live.sasl_login[0]} could not log in; check java.security.auth.login.config"
+    if live.sasl_login is not None:
+        user, password = live.sasl_login
+        first, second = config.auth.sasl_users, config.auth.sasl_second_passwords
+        if match_password(user, first, second, lambda candidate: candidate == password) is None:
+            yield f"the SASL user {user} could not log in; check java.security.auth.login.config"
+
+
+def unfinished_password_change(config: ServerConfig) -> Iterator[str]:
+    """Yield a reason not to return to ZooKeeper if ``config`` has a second password."""
+    if config.auth.sasl_second_passwords or (config.peer_sasl is not None and config.peer_sasl.second_passwords):
+        yield (
+            "ZooKeeper ignores second passwords, and would refuse the clients and peers that use one; finish the "
+            "password change, and remove trioquorum_second_NAME from the JAAS file"
+        )
 
 
 def lost_protections(live: Behaviour, models: Collection[Behaviour]) -> list[str]:
