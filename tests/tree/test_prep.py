@@ -81,65 +81,67 @@ def client(server: Server) -> Connection:
 
 # Every row is wrong in two places: the one that is checked first decides.
 
-OWNER, NOBODY = 1, 2
-CREATE_ROWS: list[tuple[int, Record, int, Code]] = [
-    (Op.CREATE, create("bad", flags=7), OWNER, Code.BADARGUMENTS),
-    (Op.CREATE, create("/a", flags=-1), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE_TTL, create_ttl("/a", 5, 0), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE_TTL, create_ttl("/a", 6, 2**40), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE_TTL, create_ttl("/a", 0, -1), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE_TTL, create_ttl("/a", 4, -1), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE, create("/a", flags=5), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE_CONTAINER, create("/a", flags=0), NOBODY, Code.BADARGUMENTS),
-    (Op.CREATE, create("bad", flags=0), NOBODY, Code.SESSIONMOVED),
-    (Op.CREATE, create("bad", acl=NO_ACL), OWNER, Code.BADARGUMENTS),
-    (Op.CREATE, create("/a\0", acl=NO_ACL), OWNER, Code.BADARGUMENTS),
-    (Op.CREATE, CreateRequest(None, b"", NO_ACL, 0), OWNER, Code.MARSHALLINGERROR),
-    (Op.CREATE, create("/no/child", acl=NO_ACL), OWNER, Code.INVALIDACL),
-    (Op.CREATE, create("/no//child"), OWNER, Code.NONODE),
-    (Op.CREATE, create("/locked/"), OWNER, Code.NOAUTH),
-    (Op.CREATE, create("/open/"), OWNER, Code.BADARGUMENTS),
-    (Op.CREATE, create("/eph/a\x01"), OWNER, Code.BADARGUMENTS),
-    (Op.CREATE, create("/open"), OWNER, Code.NODEEXISTS),
-    (Op.CREATE, create("/eph/child"), OWNER, Code.NOCHILDRENFOREPHEMERALS),
+LIVE, CLOSING = False, True
+CREATE_ROWS: list[tuple[int, Record, bool, Code]] = [
+    (Op.CREATE, create("bad", flags=7), LIVE, Code.BADARGUMENTS),
+    (Op.CREATE, create("/a", flags=-1), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE_TTL, create_ttl("/a", 5, 0), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE_TTL, create_ttl("/a", 6, 2**40), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE_TTL, create_ttl("/a", 0, -1), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE_TTL, create_ttl("/a", 4, -1), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE, create("/a", flags=5), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE_CONTAINER, create("/a", flags=0), CLOSING, Code.BADARGUMENTS),
+    (Op.CREATE, create("bad", flags=0), CLOSING, Code.SESSIONEXPIRED),
+    (Op.CREATE, create("bad", acl=NO_ACL), LIVE, Code.BADARGUMENTS),
+    (Op.CREATE, create("/a\0", acl=NO_ACL), LIVE, Code.BADARGUMENTS),
+    (Op.CREATE, CreateRequest(None, b"", NO_ACL, 0), LIVE, Code.MARSHALLINGERROR),
+    (Op.CREATE, create("/no/child", acl=NO_ACL), LIVE, Code.INVALIDACL),
+    (Op.CREATE, create("/no//child"), LIVE, Code.NONODE),
+    (Op.CREATE, create("/locked/"), LIVE, Code.NOAUTH),
+    (Op.CREATE, create("/open/"), LIVE, Code.BADARGUMENTS),
+    (Op.CREATE, create("/eph/a\x01"), LIVE, Code.BADARGUMENTS),
+    (Op.CREATE, create("/open"), LIVE, Code.NODEEXISTS),
+    (Op.CREATE, create("/eph/child"), LIVE, Code.NOCHILDRENFOREPHEMERALS),
 ]
-OTHER_ROWS: list[tuple[int, Record, int, Code]] = [
-    (Op.DELETE, at("/"), NOBODY, Code.SESSIONMOVED),
-    (Op.DELETE, at("/"), OWNER, Code.BADARGUMENTS),
-    (Op.DELETE, at("/zookeeper"), OWNER, Code.BADARGUMENTS),
-    (Op.DELETE, at("/zookeeper/quota"), OWNER, Code.BADARGUMENTS),
-    (Op.DELETE, at("/zookeeper/config"), OWNER, Code.BADARGUMENTS),
-    (Op.DELETE, at("relative"), OWNER, Code.BADARGUMENTS),
-    (Op.DELETE, at("/no/child"), OWNER, Code.NONODE),
-    (Op.DELETE, at("/locked/none"), OWNER, Code.NOAUTH),
-    (Op.DELETE, at("/none", 5), OWNER, Code.NONODE),
-    (Op.DELETE, at("/locked", 5), OWNER, Code.BADVERSION),
-    (Op.DELETE, at("/locked"), OWNER, Code.NOTEMPTY),
-    (Op.SET_DATA, set_data("bad"), NOBODY, Code.SESSIONMOVED),
-    (Op.SET_DATA, set_data("bad"), OWNER, Code.BADARGUMENTS),
-    (Op.SET_DATA, set_data("/none/"), OWNER, Code.BADARGUMENTS),
-    (Op.SET_DATA, set_data("/none", version=5), OWNER, Code.NONODE),
-    (Op.SET_DATA, set_data("/locked", version=5), OWNER, Code.NOAUTH),
-    (Op.SET_DATA, set_data("/open", version=5), OWNER, Code.BADVERSION),
-    (Op.SET_ACL, set_acl("bad", NO_ACL), OWNER, Code.BADARGUMENTS),
-    (Op.SET_ACL, set_acl("/none", NO_ACL), OWNER, Code.INVALIDACL),
-    (Op.SET_ACL, set_acl("/none", OPEN, 5), OWNER, Code.NONODE),
-    (Op.SET_ACL, set_acl("/locked", OPEN, 5), OWNER, Code.NOAUTH),
-    (Op.SET_ACL, set_acl("/open", OPEN, 5), OWNER, Code.BADVERSION),
-    (Op.DELETE_CONTAINER, PathRequest("/open"), OWNER, Code.UNIMPLEMENTED),
-    (Op.RECONFIG, ReconfigRequest(None, None, None, -1), OWNER, Code.RECONFIGDISABLED),
-    (Op.CHECK, at("/open"), OWNER, Code.UNIMPLEMENTED),
+OTHER_ROWS: list[tuple[int, Record, bool, Code]] = [
+    (Op.DELETE, at("/"), CLOSING, Code.SESSIONEXPIRED),
+    (Op.DELETE, at("/"), LIVE, Code.BADARGUMENTS),
+    (Op.DELETE, at("/zookeeper"), LIVE, Code.BADARGUMENTS),
+    (Op.DELETE, at("/zookeeper/quota"), LIVE, Code.BADARGUMENTS),
+    (Op.DELETE, at("/zookeeper/config"), LIVE, Code.BADARGUMENTS),
+    (Op.DELETE, at("relative"), LIVE, Code.BADARGUMENTS),
+    (Op.DELETE, at("/no/child"), LIVE, Code.NONODE),
+    (Op.DELETE, at("/locked/none"), LIVE, Code.NOAUTH),
+    (Op.DELETE, at("/none", 5), LIVE, Code.NONODE),
+    (Op.DELETE, at("/locked", 5), LIVE, Code.BADVERSION),
+    (Op.DELETE, at("/locked"), LIVE, Code.NOTEMPTY),
+    (Op.SET_DATA, set_data("bad"), CLOSING, Code.SESSIONEXPIRED),
+    (Op.SET_DATA, set_data("bad"), LIVE, Code.BADARGUMENTS),
+    (Op.SET_DATA, set_data("/none/"), LIVE, Code.BADARGUMENTS),
+    (Op.SET_DATA, set_data("/none", version=5), LIVE, Code.NONODE),
+    (Op.SET_DATA, set_data("/locked", version=5), LIVE, Code.NOAUTH),
+    (Op.SET_DATA, set_data("/open", version=5), LIVE, Code.BADVERSION),
+    (Op.SET_ACL, set_acl("bad", NO_ACL), LIVE, Code.BADARGUMENTS),
+    (Op.SET_ACL, set_acl("/none", NO_ACL), LIVE, Code.INVALIDACL),
+    (Op.SET_ACL, set_acl("/none", OPEN, 5), LIVE, Code.NONODE),
+    (Op.SET_ACL, set_acl("/locked", OPEN, 5), LIVE, Code.NOAUTH),
+    (Op.SET_ACL, set_acl("/open", OPEN, 5), LIVE, Code.BADVERSION),
+    (Op.DELETE_CONTAINER, PathRequest("/open"), LIVE, Code.UNIMPLEMENTED),
+    (Op.RECONFIG, ReconfigRequest(None, None, None, -1), LIVE, Code.RECONFIGDISABLED),
+    (Op.CHECK, at("/open"), LIVE, Code.UNIMPLEMENTED),
 ]
 
 
-@pytest.mark.parametrize(("op", "body", "owner", "code"), CREATE_ROWS + OTHER_ROWS)
+@pytest.mark.parametrize(("op", "body", "is_closing", "code"), CREATE_ROWS + OTHER_ROWS)
 def test_first_failing_check_determines_error(
-    server: Server, client: Connection, op: int, body: Record, owner: int, code: Code
+    server: Server, client: Connection, op: int, body: Record, is_closing: bool, code: Code
 ) -> None:
     for made in (create("/open"), create("/locked", acl=OPEN), create("/locked/child"), create("/eph", flags=1)):
         assert server.write(client, Op.CREATE, made).err == 0
     server.write(client, Op.SET_ACL, set_acl("/locked", READ_ONLY))
-    txn = server.prepare(client, op, body, owner=owner)
+    if is_closing:
+        server.prep.checks.sessions.set_closing(SESSION)
+    txn = server.prepare(client, op, body)
     assert Code(code_of(txn)) is code
     assert (txn.header.type, txn.header.zxid, txn.header.cxid) == (Op.ERROR, server.zxid, 1)
     assert txn.header.session == SESSION
@@ -317,7 +319,7 @@ def test_close_session_includes_pending_ephemerals(server: Server, client: Conne
 def test_close_session_skips_owner_and_liveness_checks(server: Server, client: Connection) -> None:
     server.tracker.expired(10**9)
     assert code_of(server.prepare(client, Op.CLOSE_SESSION, owner=LOCAL_OWNER)) == 0
-    assert code_of(server.prepare(Connection(77), Op.CLOSE_SESSION, owner=NOBODY)) == 0
+    assert code_of(server.prepare(Connection(77), Op.CLOSE_SESSION, owner=2)) == 0
 
 
 def test_write_from_unknown_session_is_rejected(server: Server) -> None:
@@ -514,8 +516,6 @@ def test_request_level_errors_fail_whole_multi(server: Server, author: Connectio
     bad_flags = server.prepare(author, Op.MULTI, multi((Op.CREATE, create("/a")), (Op.CREATE, create("/b", flags=9))))
     assert code_of(bad_flags) == Code.MARSHALLINGERROR
     assert code_of(server.prepare(author, Op.MULTI, multi((Op.GET_DATA, at("/a"))))) == Code.MARSHALLINGERROR
-    moved = server.prepare(author, Op.MULTI, multi((Op.CREATE, create("/a"))), owner=2)
-    assert code_of(moved) == Code.SESSIONMOVED
     assert code_of(server.prepare(author, Op.CREATE, create("/a"))) == 0
 
 

@@ -53,8 +53,7 @@ def test_adding_known_session_touches_it_and_keeps_owner() -> None:
     tracker.set_owner(1, "a")
     tracker.add(1, 8000, 0)
     assert tracker.next_deadline() == 10_000
-    with pytest.raises(RequestFailed):
-        tracker.check(1, "b")
+    assert not tracker.claim(1, "b")
 
 
 def test_expired_or_closing_session_is_rejected() -> None:
@@ -70,16 +69,13 @@ def test_expired_or_closing_session_is_rejected() -> None:
         assert failed.value.code is Code.SESSIONEXPIRED
 
 
-def test_check_from_other_owner_raises_session_moved() -> None:
+def test_only_the_owner_can_claim_a_session() -> None:
     tracker = SessionTracker(1000)
     tracker.add(1, 1000, 0)
-    tracker.check(1, "a")
-    tracker.check(1, "a")
-    with pytest.raises(RequestFailed) as failed:
-        tracker.check(1, "b")
-    assert failed.value.code is Code.SESSIONMOVED
+    assert [tracker.claim(1, owner) for owner in "aaba"] == [True, True, False, True]
     tracker.set_owner(1, "b")
-    tracker.check(1, "b")
+    assert [tracker.claim(1, owner) for owner in "ab"] == [False, True]
+    assert tracker.claim(9, "b")
     tracker.set_owner(9, "b")
     assert 9 not in tracker
 
