@@ -292,6 +292,18 @@ def test_command_ignores_a_stray_version_2_inside_the_real_one(build, line):
 
 
 @pytest.mark.parametrize(
+    "line", ["backup new --data-dir {}", "import {} --to new", "recover {} --go", "log verify {}", "log dump {}"]
+)
+@pytest.mark.parametrize(
+    ("outer", "given", "warnings"), [("server", "d/version-2", 1), ("server", "d", 0), ("directory", "d/version-2", 0)]
+)
+def test_command_warns_if_a_nested_version_2_hides_other_data(build, line, outer, given, warnings):
+    build({"d": outer, "d/version-2/version-2": "server/version-2"})
+    result = run(*line.format(given).split())
+    assert (result.exit_code, result.stderr.count("both hold data")) == (0, warnings), result.output
+
+
+@pytest.mark.parametrize(
     ("kept", "log_dir", "warns"),
     [
         ([], "d", True),

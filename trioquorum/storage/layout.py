@@ -19,6 +19,7 @@ import os
 import uuid
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
@@ -28,6 +29,7 @@ from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import StorageError
 from trioquorum.portable.files import flush_file, open_file
 from trioquorum.portable.processes import shell_quote
+from trioquorum.process.lifecycle import notice
 from trioquorum.storage.completeness import COMPLETE_FILE
 from trioquorum.storage.contents import BACKUP_MANIFEST, explain_missing_data, lacks_logs, require_no_data_nearby
 from trioquorum.storage.disk import RealDisk, sync_directory
@@ -163,7 +165,19 @@ def record_layout(layout: Layout) -> None:
 
 def resolve_data_dir(data_dir: Path) -> Path:
     """Return the directory that holds the data files. ``data_dir`` may be given with or without ``version-2``."""
-    return data_dir / DATA_FOLDER if (data_dir / DATA_FOLDER).is_dir() else data_dir
+    if not (data_dir / DATA_FOLDER).is_dir():
+        return data_dir
+    _warn_if_nested(data_dir.resolve())
+    return data_dir / DATA_FOLDER
+
+
+@cache  # A command may locate its files several times.
+def _warn_if_nested(outer: Path) -> None:
+    """Warn if the ``version-2`` inside ``outer`` hides data. The inner one wins, since ``outer`` may be a dataDir."""
+    inner = outer / DATA_FOLDER
+    with suppress(OSError):  # The command reports a directory that it needs and cannot read.
+        if outer.name == DATA_FOLDER and all(has_files(it, LOG) or has_files(it, SNAPSHOT) for it in (outer, inner)):
+            notice(f"{outer} and {inner} both hold data; using the latter; specify {outer.parent} for the former")
 
 
 def _require_directory(given: Path) -> Path:

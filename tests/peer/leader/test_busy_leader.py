@@ -1,13 +1,17 @@
 """A leader with a busy event loop replies late, but its links are not slow, and a handover would only move the load."""
 
 import random
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from tests.kit.frame_client import others
 from trioquorum.config.settings import Settings
+from trioquorum.errors import RequestFailed
 from trioquorum.events import Established, LeaderIsFar, LeaderIsSlow
+from trioquorum.limits import Limits
 from trioquorum.testing import open_ensemble, seeded
 from trioquorum.testing.network import node_name
 from trioquorum.testing.peer import MemoryPeer
@@ -95,5 +99,35 @@ def test_slow_links_of_a_busy_leader_are_still_detected(turn_s, idle_s, monkeypa
             await trio.sleep(idle_s)
             assert handovers(ensemble) == [LeaderIsFar]
             assert await ensemble.wait_serving() != leader
+
+    seeded.run(1, main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("flush_s", "link_s", "blamed"), [(0.4, LINK_S, LeaderIsSlow), (0.002, 0.6, LeaderIsFar)])
+def test_handover_under_large_writes_names_its_cause(flush_s, link_s, blamed):
+    """A full log queue stops the reads from learners, which delays their ping replies as a slow link does."""
+
+    async def write(client):
+        with suppress(RequestFailed):
+            while True:
+                await client.set("/a", bytes(300_000))
+
+    async def main():
+        network = MemoryNetwork()
+        async with open_ensemble(network, peers=3, limits=Limits(log_queue_bytes_max=500_000)) as ensemble:
+            leader = await ensemble.wait_serving()
+            set_link_delay(network, leader, link_s)
+            ensemble.peers[leader].disk.flush_latency_s = flush_s
+            async with AsyncExitStack() as stack:
+                clients = [await stack.enter_async_context(ensemble.client(peer)) for peer in others(ensemble, leader)]
+                await clients[0].create("/a")
+                async with trio.open_nursery() as nursery:
+                    for client in clients * 8:
+                        nursery.start_soon(write, client)
+                        await trio.sleep(3 * LINK_S)
+                    await ensemble.wait_until(lambda: handovers(ensemble))
+                    nursery.cancel_scope.cancel()
+            assert handovers(ensemble) == [blamed]
 
     seeded.run(1, main)
