@@ -1,12 +1,15 @@
 """``trioquorum check`` reports the protection that a ``zoo.cfg`` gives, and whether a server can start from it."""
 
 import json
+import subprocess
+import sys
+from itertools import takewhile
 
 import pytest
 from typer.testing import CliRunner
 
 from tests.kit.certificates import Authority
-from tests.kit.launcher import peer_table
+from tests.kit.launcher import free_ports, peer_table
 from trioquorum.cli import app
 
 
@@ -75,6 +78,35 @@ def test_zoo_cfg_with_an_ini_header_is_not_read_as_toml(check, header):
     result = check(header)
     assert (result.exit_code, "can be used" in result.stdout) == (0, True), result.output
     assert header.strip(" =") in result.stderr
+
+
+@pytest.mark.parametrize("change_case", [str, str.upper, str.lower])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"], ids=ascii)
+def test_ini_header_does_not_change_the_verdict(tmp_path, line_end, change_case):
+    file, verdicts = tmp_path / "zoo.cfg", []
+    lines = [f"{change_case('dataDir')}={tmp_path.as_posix()}", f"{change_case('clientPort')}=2181"]
+    for first in ("# a comment", "[zookeeper]"):
+        file.write_bytes(line_end.join([first, *lines]).encode())
+        result = CliRunner().invoke(app, ["check", str(file)])
+        verdicts.append((result.exit_code, result.stdout or result.stderr.splitlines()[-1]))
+    assert verdicts[0] == verdicts[1]
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+@pytest.mark.parametrize(("scheme", "warning"), [(None, "no client can connect"), ("ws", "do not speak WebSocket")])
+def test_serve_gives_the_warnings_about_client_addresses_too(tmp_path, scheme, warning):
+    file, ports = tmp_path / "peers.toml", iter(free_ports(9))
+    schemes = {"quorum": "tcp", "election": "tcp"} | ({"client": scheme} if scheme else {})
+    tables = [{key: f"{each}://127.0.0.1:{next(ports)}" for key, each in schemes.items()} for _ in range(3)]
+    file.write_text("".join(peer_table(number, **table) for number, table in enumerate(tables, 1)))
+    assert warning in CliRunner().invoke(app, ["check", str(file)]).stderr
+    command = [sys.executable, "-m", "trioquorum", "serve", "--id", "2", "--peers", file, "--data-dir", tmp_path / "d"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            assert warning in "".join(takewhile(lambda line: "peer_started" not in line, server.stderr))
+        finally:
+            server.kill()
 
 
 def test_version_in_a_dynamic_file_is_to_be_removed(check, tmp_path):

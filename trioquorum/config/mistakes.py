@@ -258,8 +258,9 @@ def _advise_on_key(
         return f"remove this ZooKeeper setting: {reason.replace('trioquorum.', '')}"
     longer = [each for each in places if len(letters) > 3 and each.startswith(letters)]
     own = [each for each in places if places[each][0] == order[0]]
-    near = longer[-1:] if len(longer) == 1 else get_close_matches(letters, own, 1, 0.7)
-    if near := near or get_close_matches(letters, places, 1, 0.75):
+    completion = longer if len(longer) == 1 else []
+    near = [each for each in completion if each in own] or get_close_matches(letters, own, 1, 0.8) or completion
+    if near := near or get_close_matches(letters, own, 1, 0.7) or get_close_matches(letters, places, 1, 0.75):
         return point_to(*places[near[0]])
     if table == TOP:
         return f"remove it, or use one of the tables {', '.join(map(_header, tables[TOP]))}"
