@@ -71,6 +71,16 @@ def cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
 
 
+def others_cpu_s() -> float:
+    """Return the machine's user CPU seconds so far, without those of this process and its finished descendants.
+
+    System time is left out, because kernel threads do part of a benchmark's own work.
+    """
+    _, user, nice, *_ = Path("/proc/stat").read_text().split()
+    own = os.times()
+    return (int(user) + int(nice)) / os.sysconf("SC_CLK_TCK") - own.user - own.children_user
+
+
 def jit_cpu_s(pid: int) -> float:
     """Return the part of ``cpu_s`` that the compiler threads of a JVM have used.
 

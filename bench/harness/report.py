@@ -9,9 +9,19 @@ from bench.harness.workload import Goal
 
 GENERATOR_BOUND: Final = 0.9
 """A star marks rates at which the generator took more than this share of a core: it may have been the limit."""
+BUSY_SHARE: Final = 0.1
+"""A machine is busy if other programs use more than this share of its cores."""
 OURS: Final = "trioquorum"
 JAVA: Final = "java"
 FLOOR: Final = "floor"
+
+
+def warn_if_busy(others_cores: float, cores: int) -> str:
+    """Return a warning if the cores that other programs used on average distort a run, or else an empty string."""
+    if others_cores <= BUSY_SHARE * cores:
+        return ""
+    usage = f"other programs used {others_cores:.1f} of its {cores} cores"
+    return f"warning: the machine was busy: {usage}, so the figures below are unreliable"
 
 
 def number(value: float) -> str:

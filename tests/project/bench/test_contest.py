@@ -1,5 +1,8 @@
 """Server comparisons: the workloads, the race to the first write, and the command line end to end."""
 
+import os
+import re
+import time
 from pathlib import Path
 
 import msgspec
@@ -218,6 +221,15 @@ def test_run_prints_json_lines_except_on_a_terminal(tmp_path, capsys, monkeypatc
     output = capsys.readouterr().out
     assert "| set-1x1 " in output
     assert sum(line.startswith("{") for line in output.splitlines()) == (0 if is_terminal else 2)
+
+
+@needs_compiler
+@pytest.mark.parametrize("share", [0.0, 0.5])
+def test_run_ends_with_its_table_and_warns_there_if_the_machine_was_busy(tmp_path, monkeypatch, share):
+    monkeypatch.setattr("bench.harness.machine.others_cpu_s", lambda: share * os.cpu_count() * time.monotonic())
+    ran = CliRunner().invoke(app, ["run", "set-1x1", "--rounds", "1", "--seconds", "0.2", "--folder", str(tmp_path)])
+    warning = "warning: the machine was busy.*\n\n" if share else ""
+    assert re.fullmatch(rf"(\{{.*\n){{2}}{warning}(\|.*\n)+", ran.stdout), ran.output
 
 
 def test_unsupported_workloads_are_skipped() -> None:
