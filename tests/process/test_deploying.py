@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.kit.samples import sample
 from tests.tools.backup.directories import lay_out
@@ -322,3 +323,22 @@ def test_kubernetes_clients_are_given_a_stable_address_for_every_server(file):
         assert f"selector: {{statefulset.kubernetes.io/pod-name: {pod}}}" in service
         assert "publishNotReadyAddresses: true" in service
         assert "clusterIP" not in service
+
+
+def read_drain_protections(file, name):
+    """Return the parts of a manifest that keep a quorum while nodes are drained, with ``name`` replaced."""
+    text = re.sub(rf"(?<=: ){name}\b", "NAME", (OPS / "container" / file).read_text())
+    specs = {each["kind"]: each["spec"] for each in yaml.safe_load_all(text)}
+    template = specs["StatefulSet"]["template"]
+    return {
+        "labels": template["metadata"]["labels"],
+        "budget": specs["PodDisruptionBudget"],
+        "affinity": template["spec"]["affinity"],
+        "readiness delay": template["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"],
+    }
+
+
+def test_both_manifests_have_the_same_protections_against_drains():
+    main = read_drain_protections("kubernetes.yaml", "zookeeper")
+    assert main["budget"] == {"maxUnavailable": 1, "selector": {"matchLabels": main["labels"]}}
+    assert read_drain_protections("embedded/app.yaml", "app") == main

@@ -1,5 +1,6 @@
 """Validates the shipped Kubernetes manifest and the manual's with an API server, and runs them under a kubelet."""
 
+import json
 import re
 from contextlib import suppress
 from typing import NamedTuple
@@ -54,7 +55,8 @@ def validate_manifests(cache, scratch):
 def run_manifests(cache, scratch):
     """The stage ``kubelet``: both manifests under a write load, through a rolling update and deletions of pods.
 
-    The shipped one then loses all its data, and is restored from the output of its CronJob.
+    The shipped one then runs the manual's commands, grows and shrinks, loses all its data, and is restored from the
+    output of its CronJob.
     """
     images.build_app_image(scratch)
     cluster = Cluster(cache, scratch)
@@ -66,6 +68,8 @@ def run_manifests(cache, scratch):
             apply_manifest(cluster, manifest)
             _disrupt(cluster, manifest)
             if manifest.name == "zookeeper":
+                _run_commands(cluster, manifest)
+                _resize(cluster, manifest, scratch)
                 _back_up_and_restore(cluster, manifest)
             cluster.run("delete", manifest.scope, "statefulset", manifest.name)
     finally:
@@ -135,13 +139,62 @@ def _disrupt(cluster, manifest):
         workload.verify(f"{name}: rolling update")
 
         leader = workload.find_leader(pods)
-        cluster.run("delete", scope, "pod", leader, "--wait=false")
+        wait_for("the eviction of the leader", lambda: _evict(cluster, manifest, leader).returncode == 0)
+        second = _evict(cluster, manifest, next(pod for pod in pods if pod != leader))
+        require("disruption budget" in second.stderr, f"a second eviction was not refused: {second}")
         monitor.wait_until_replaced([leader])
-        workload.verify(f"{name}: delete the leader's pod")
+        workload.verify(f"{name}: evict the leader's pod")
 
         cluster.run("delete", scope, "pod", *pods, "--wait=false")
         monitor.wait_until_replaced(pods)
         workload.verify(f"{name}: delete all pods")
+
+
+def _evict(cluster, manifest, pod):
+    """Request a pod's eviction, as the drain of its node does."""
+    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    url = f"/api/v1/namespaces/{manifest.name}/pods/{pod}/eviction"
+    return cluster.attempt("create", f"--raw={url}", "--filename=-", stdin=eviction)
+
+
+def _read_script(word):
+    """Return the guide's shell commands that contain ``word``."""
+    (script,) = (it for it in blocks("ops/docs/containers.md", "sh") if word in it)
+    return script
+
+
+def _run_commands(cluster, manifest):
+    """Follow the manual: find the leader, and run ``history``, ``explain`` and ``handover`` in its pod."""
+
+    def find_leader():
+        status = cluster.run_script(_read_script("trioquorum status"), manifest.scope, cwd=ROOT)
+        return re.search(r"(zookeeper-\d)\S* .* leader", status)[1]
+
+    leader = find_leader()
+    output = cluster.run_script(f"leader={leader}\n{_read_script('handover')}", manifest.scope, cwd=ROOT)
+    require(PARENT in output and "vote" in output, f"history or explain showed nothing: {output}")
+    require(find_leader() != leader, f"{leader} still leads after the handover: {output}")
+    report("zookeeper: status, history, explain and handover work in a pod")
+
+
+def _resize(cluster, manifest, scratch):
+    """Follow the manual under a write load: grow from three servers to five, and shrink back."""
+    last = "server.3=zookeeper-2.zookeeper-peers:2888:3888;2181"
+    added = "".join(f" server.{number + 1}=zookeeper-{number}.zookeeper-peers:2888:3888;2181" for number in (3, 4))
+    grown = manifest.text.replace("replicas: 3", "replicas: 5").replace(last, last + added)
+    file = scratch / "ops/container/kubernetes.yaml"
+    file.parent.mkdir(parents=True)
+    cluster.add_volumes(2)
+    pods = [f"zookeeper-{number}" for number in range(REPLICAS)]
+    services = {pod: (cluster.get("service", pod, manifest.scope)["spec"]["clusterIP"], 2181) for pod in pods}
+    status = ("exec", manifest.scope, pods[0], "--", "trioquorum", "status", "--strict")
+    with Workload(services) as workload:
+        for size, text in ((5, grown), (3, manifest.text)):
+            file.write_text(text)
+            cluster.run_script(_read_script("rollout status"), manifest.scope, cwd=scratch)
+            table = wait_for("all members", lambda: (done := cluster.attempt(*status)).returncode == 0 and done.stdout)
+            require(table.count(" follower") == size - 1, f"the ensemble does not have {size} servers: {table}")
+            workload.verify(f"zookeeper: resize to {size} servers")
 
 
 def _read_names(cluster, manifest):
@@ -158,7 +211,7 @@ def _read_names(cluster, manifest):
 def _back_up_and_restore(cluster, manifest):
     """Follow the manual: take a backup, and restore it after the servers have come back on empty volumes."""
     scope = manifest.scope
-    back_up, restore, start = [it for it in blocks("ops/docs/containers.md", "sh") if it.startswith("kubectl")][1:]
+    back_up, restore, start = map(_read_script, ("first-backup", "--replicas=0", "--replicas=3"))
 
     def run_script(script):
         return cluster.run_script(script, scope, cwd=ROOT)
