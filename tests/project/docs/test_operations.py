@@ -45,10 +45,13 @@ NOT_RUN = {
     ("ops/docs/web-page.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
     ("ops/docs/passwords.md", "kerberos_keytab"): "test_kerberos.py runs it",
     ("ops/docs/passwords.md", "create /billing"): "the same",
+    ("ops/docs/credentials.md", "-revoke"): "tests/compatibility/interop/credentials runs it",
+    ("ops/docs/credentials.md", "-gencrl"): "the same",
     ("ops/docs/containers.md", "podman build"): "needs podman; ops/nightly containers builds and runs the image",
     ("ops/docs/containers.md", "podman-compose"): "the same",
     ("ops/docs/containers.md", "kubectl apply"): "the same",
-    ("ops/docs/containers.md", "first-backup"): "needs Kubernetes",
+    ("ops/docs/containers.md", "kubectl exec"): "needs Kubernetes",
+    ("ops/docs/containers.md", "first-backup"): "the same",
     ("ops/docs/containers.md", "--replicas=0"): "the same",
     ("ops/docs/containers.md", "--replicas=3"): "the same",
     (
@@ -388,5 +391,7 @@ def test_operations_pages_work_in_order(rotation, tmp_path):
         reader.differences += secured.use_commands(reader.servers, zxids, rotation)
     assert not reader.differences, "\n\n".join(reader.differences)
     for page, part in NOT_RUN:
-        reader.block(part, page)
+        exempt = {(page, text) for _, text in all_blocks(page) if part in text}
+        assert exempt, f"{page} has no block with {part!r}"
+        reader.unused -= exempt
     assert not reader.unused, "run these blocks, or list them in NOT_RUN"
