@@ -14,6 +14,7 @@ from trioquorum.admin.metrics_text import prometheus
 from trioquorum.admin.server import Admin
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.metrics.catalog import CATALOG, COUNTER, EVENT_METRICS, GAUGE, QUANTILE, SUMMARY, TEXT
+from trioquorum.metrics.certificates import CertificateReport, TrustExpiry
 from trioquorum.metrics.collector import Metrics, Summary, flatten
 from trioquorum.peer.run import serve
 from trioquorum.testing import open_ensemble
@@ -77,9 +78,10 @@ async def read_all_states():
         await ensemble.wait_serving()
         async with ensemble.client() as client:
             await client.create("/a")
-        buses[1].emit(events.CertificateUsed(shown_to="clients", subject="CN=1", ends="2030-01-01T00:00:00Z"))
+        buses[1].emit(events.CertificateUsed("clients", "CN=1", "2030-01-01T00:00:00Z", "2029-01-01T00:00:00Z"))
         buses[1].emit(events.DiskNearlyFull(free_bytes=1, reserve_bytes=2))
         stats = admins[1].state.clients.stats
+        stats.certificates = CertificateReport(expiries=[TrustExpiry("ca.pem", "CA", name, 1, 2) for name in "ab"])
         stats.unreached, stats.slow_links = (2, 3), {2: 600, 3: 700}
         for peer, admin in admins.items():
             mntr += await read_mntr(ensemble, peer)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.realtime
 
 MONITORING = Path(__file__).parents[2] / "ops/monitoring"
 OF_LEADERS = {"synced_followers", "synced_non_voting_followers", "quorum_size"}
-OF_TLS = {"trioquorum_certificate_expires_seconds"}
+OF_TLS = {"trioquorum_certificate_expires_seconds", "trioquorum_certificate_problems"}
 OF_REFUSALS = {"trioquorum_refusing"}  # exported only during a refusal; tests/tools/monitor/test_alerts.py checks it
 OF_PROMETHEUS = {"up"}
 WORDS = re.compile(r"\b(?<!\$)[a-z][a-z0-9_]*\b(?!\()")

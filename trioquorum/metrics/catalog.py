@@ -157,6 +157,10 @@ CATALOG: Final = EVENT_METRICS | {
     "trioquorum_certificate_expires_seconds": Metric(
         GAUGE, "Expiry of each certificate in use, with the label `shown_to`"
     ),
+    "trioquorum_certificate_lifetime_seconds": Metric(
+        GAUGE, "Length of the validity period of each certificate in use, with the label `shown_to`"
+    ),
+    "trioquorum_certificate_problems": Metric(GAUGE, "Reasons why the next TLS handshake would fail"),
     "trioquorum_epoch": Metric(GAUGE, "The current epoch"),
     "trioquorum_feed_events": Metric(COUNTER, "Events published to the web page"),
     "trioquorum_leader": Metric(GAUGE, "The leader's id"),
@@ -168,6 +172,12 @@ CATALOG: Final = EVENT_METRICS | {
     "trioquorum_role": Metric(GAUGE, "1, with the peer's role in the label `role`"),
     "trioquorum_serving": Metric(GAUGE, "1 while the peer serves clients"),
     "trioquorum_slow_link_ms": Metric(GAUGE, "Round-trip time of each slow link, with the label `peer`"),
+    "trioquorum_trust_expires_seconds": Metric(
+        GAUGE, "Expiry of each CA and revocation list in use, with the labels `file`, `kind` and `subject`"
+    ),
+    "trioquorum_trust_lifetime_seconds": Metric(
+        GAUGE, "Length of the validity period of each CA and revocation list in use"
+    ),
     "trioquorum_voter_unreached": Metric(GAUGE, "1 for each unreached voter, with the label `peer`"),
     "trioquorum_zxid_counter": Metric(GAUGE, "The lower 32 bits of the last zxid"),
 }

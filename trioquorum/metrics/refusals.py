@@ -111,7 +111,12 @@ class ActiveRefusal(msgspec.Struct, frozen=True):
 
     def labels(self) -> str:
         """Return the fields as Prometheus labels."""
-        return ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in msgspec.structs.asdict(self).items())
+        return format_labels(msgspec.structs.asdict(self))
+
+
+def format_labels(labels: dict[str, str]) -> str:
+    """Return ``labels`` in Prometheus's text format, without the braces."""
+    return ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in labels.items())
 
 
 def _credential_remedy(reason: str) -> str:

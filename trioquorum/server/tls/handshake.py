@@ -95,8 +95,8 @@ def _alert(error: ssl.SSLError) -> str | None:
 _UNTRUSTED_HINT: Final = "; if it is one of yours, add it or its CA to the trust store"
 _HINTS: Final = {
     9: "; renew it there, or synchronize the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
-    10: "; renew it there",  # X509_V_ERR_CERT_HAS_EXPIRED
-    12: "; append a newer one to tls.trust_file",  # X509_V_ERR_CRL_HAS_EXPIRED
+    10: "; renew it there, or its CA if that has expired",  # X509_V_ERR_CERT_HAS_EXPIRED
+    12: "; append a newer one to this server's trust file",  # X509_V_ERR_CRL_HAS_EXPIRED
     18: _UNTRUSTED_HINT,  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT
     19: _UNTRUSTED_HINT,  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
     20: _UNTRUSTED_HINT,  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
@@ -107,7 +107,7 @@ _HINTS: Final = {
 
 _ALERTS: Final = {
     "BAD_CERTIFICATE": "; see its log",
-    "CERTIFICATE_EXPIRED": ", which has expired; renew it here",
+    "CERTIFICATE_EXPIRED": ", which has expired; renew it here, unless its CA or a revocation list has expired",
     "CERTIFICATE_REQUIRED": ", because a certificate is required and none was sent",
     "CERTIFICATE_REVOKED": ", which was revoked",
     "CERTIFICATE_UNKNOWN": "; see its log",
