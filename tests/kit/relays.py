@@ -25,6 +25,13 @@ class SilenceableRelay:
     def silence(self):
         self._is_silent = True
 
+    def heal(self):
+        """Forward new connections again. The existing ones are broken, because they have lost data."""
+        for each in self._sockets[1:]:
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+        self._is_silent = False
+
     def _accept(self):
         with suppress(OSError):
             while True:

@@ -1,6 +1,6 @@
-"""The hook that ``test_long_running.py`` inserts into the work of an example. It runs in the example's process.
+"""The hooks that ``test_long_running.py`` inserts into the work of an example. They run in the example's process.
 
-Each call records a step of the work in the file ``steps``, as the id of the client's session. If the test has created
+Each call of ``step`` is recorded in the file ``steps``, as the id of the client's session. If the test has created
 the file ``error`` or ``connection-loss``, the call fails in that way instead, and removes the file.
 """
 
@@ -14,6 +14,14 @@ from trioquorum.client import ConnectionLoss
 
 ERROR, CONNECTION_LOSS = Path("error"), Path("connection-loss")
 _INJECTING = threading.Lock()
+
+
+def repeat_while_busy():
+    """Yield once, and then for as long as the file ``busy`` exists. The file ``repeating`` reports that this began."""
+    yield
+    while Path("busy").exists():
+        Path("repeating").touch()
+        yield
 
 
 def step(client):

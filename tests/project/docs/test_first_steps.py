@@ -84,7 +84,7 @@ def test_readme(installed):
 
 
 def next_token(worker):
-    return next(int(line.split()[-1]) for line in worker.stdout if line.startswith("leading"))
+    return next(int(line.split()[3]) for line in worker.stdout if line.startswith("leading"))
 
 
 def kill_peer(ensemble, peer):
