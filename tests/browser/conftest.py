@@ -13,6 +13,8 @@ from urllib.parse import urljoin, urlsplit
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, Route, ViewportSize, expect, sync_playwright
 
+from tests.browser.drivers import Driver, drive_chromium, drive_firefox
+from tests.browser.firefox import FIREFOX
 from tests.kit.children import child_commands
 
 WITHIN_S = 45
@@ -149,7 +151,7 @@ class Watched:
         self.page.evaluate(
             "document.querySelectorAll('#heal:enabled, [data-do=resume]:enabled').forEach((it) => it.click());"
             "document.querySelectorAll('#controls tr[data-peer]').forEach((row) => {"
-            "  if (row.textContent.includes('ended')) row.querySelector('[data-do=restart]').click(); });"
+            "  if (/ended|killed/.test(row.textContent)) row.querySelector('[data-do=restart]').click(); });"
         )
 
     def tab(self, name: str) -> None:
@@ -181,6 +183,19 @@ def browser() -> Iterator[Browser]:
         browser = playwright.chromium.launch(executable_path=CHROMIUM)
         yield browser
         browser.close()
+
+
+@pytest.fixture(scope="module", params=["chromium", pytest.param("firefox", marks=pytest.mark.nightly)])
+def each_browser(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Driver]:
+    """Yield a tab of Chromium, and for a second run of the test one of Firefox."""
+    if request.param == "chromium":
+        launch = drive_chromium(request.getfixturevalue("browser"))
+    elif FIREFOX is None:
+        pytest.skip("there is no firefox on the PATH")
+    else:
+        launch = drive_firefox(tmp_path_factory.mktemp("firefox"))
+    with launch as driver:
+        yield driver
 
 
 @pytest.fixture

@@ -122,7 +122,7 @@ class Decoder {
       if (typeof key === "object") throw new Error(`invalid map key before offset ${this.#offset}`);
       const value = this.readValue(depth + 1);
       // An assignment to `__proto__` would replace the object's prototype.
-      if (key === "__proto__") Object.defineProperty(map, key, { value, enumerable: true });
+      if (key === "__proto__") Object.defineProperty(map, key, { value, enumerable: true, writable: true, configurable: true });
       else map[key] = value;
     }
     return map;
