@@ -79,6 +79,21 @@ export function diagnose(scene, id) {
   return LEARNS.has(state.role) ? ofLearner(scene, state) : null;
 }
 
+export const NO_QUORUM = "no quorum";
+
+/**
+ * The reason why a peer's last reported values must not be shown as current; empty if they are current. A peer that is
+ * "paused", "unreachable" or "silent" reports nothing. A peer with `NO_QUORUM` still reports, but misses new writes.
+ */
+export function stalenessOf(scene, id) {
+  const state = scene.states.get(id);
+  if (state?.paused) return "paused";
+  if (!state?.alive) return "unreachable";
+  if (state.silent) return "silent";
+  const isAlone = (peer) => scene.states.has(peer) && diagnose(scene, peer)?.kind === "alone";
+  return isAlone(id) || isAlone(state.leader) ? NO_QUORUM : "";
+}
+
 const RESTART = "Restart it, or check its machine and network.";
 const UNFREEZE = "Check whether its process is suspended or short of CPU or memory, and restart it if it stays silent.";
 

@@ -1,5 +1,5 @@
 // The periods of each leader and the faults of the ensemble, for the history bar. Pure.
-import { isQuorum } from "./quorum.js";
+import { arePartitioned, isQuorum } from "./quorum.js";
 
 const ENDS = new Set(["state_changed", "peer_started", "peer_stopped", "page_lost"]);
 const LEARNER_EVENTS = new Set(["learner_synced", "learner_left"]);
@@ -27,9 +27,10 @@ export function erasOf(frames, members = []) {
   const newest = new Map(); // epoch -> its newest era; a standalone server has several per epoch
   const learners = new Map(); // leader -> the peers that it reports as synchronized; the page may not see them itself
   const paused = new Set();
+  let groups = [];
   const review = (era, wall_ms) => {
     if (!era?.told || era.over || !members.length) return;
-    const supporters = [...era.there, ...(learners.get(era.leader) ?? [])].filter((id) => !paused.has(id));
+    const supporters = [...era.there, ...(learners.get(era.leader) ?? [])].filter((id) => !paused.has(id) && !arePartitioned(groups, id, era.leader));
     era.to_ms = !paused.has(era.leader) && isQuorum(members, supporters) ? Infinity : Math.min(era.to_ms, wall_ms);
   };
   for (const { peer, wall_ms, fact } of frames) {
@@ -39,6 +40,10 @@ export function erasOf(frames, members = []) {
     if (fact.event === "learner_synced") learners.set(peer, (learners.get(peer) ?? new Set()).add(fact.learner));
     if (fact.event === "learner_left") learners.get(peer)?.delete(fact.learner);
     if (fact.event === "page_paused") paused[fact.paused ? "add" : "delete"](peer);
+    if (fact.event === "page_partition") {
+      groups = fact.groups;
+      review(eras.at(-1), wall_ms);
+    }
     if (ENDS.has(fact.event)) {
       paused.delete(peer);
       learners.delete(peer);
@@ -71,7 +76,7 @@ function leave(terms, peer, wall_ms) {
   terms.delete(peer);
   era.there.delete(peer);
   if (peer === era.leader) era.over = true;
-  if (peer === era.leader || (!era.told && !era.there.size)) era.to_ms = wall_ms;
+  if (peer === era.leader || (!era.told && !era.there.size)) era.to_ms = Math.min(era.to_ms, wall_ms);
 }
 
 /** The times of all injected faults and lost peers, in order. */

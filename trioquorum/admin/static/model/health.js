@@ -50,9 +50,9 @@ export function headlineOf(scene) {
   if (healthOf(scene).level === "unknown") return "the leader is not known yet";
   const former = states.find((state) => state.role === "leading" && diagnose(scene, state.id)?.kind === "alone");
   if (former) return `no leader: peer ${former.id} has lost its quorum`;
-  const chosen = states.find((state) => state.role === "leading" && !state.serving && state.alive);
+  const chosen = states.find((state) => state.role === "leading" && !state.serving && isResponsive(state));
   if (chosen) return `peer ${chosen.id} is elected and is synchronizing a quorum`;
-  const looking = states.filter((state) => state.alive && state.role === "looking").length;
+  const looking = states.filter((state) => isResponsive(state) && state.role === "looking").length;
   return `no leader; ${looking} of ${ids.length} peers are in an election`;
 }
 

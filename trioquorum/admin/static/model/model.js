@@ -1,5 +1,6 @@
 // Everything that peers reported, and the state derived from it for the selected time. No sockets, no elements.
 import { lastLosses, missedIn } from "./crash_times.js";
+import { isResponsive, stalenessOf } from "./diagnosis.js";
 import { HISTORY_MS, PeerLog, after, byTime, firstFrom } from "./log.js";
 import { blank, fold, crashedBy } from "./state.js";
 import { endsRole } from "./tasks.js";
@@ -39,11 +40,11 @@ export class Model extends EventTarget {
     return this.#shown_ms ?? Date.now();
   }
 
-  /** The state of a peer at the shown time. */
-  state(id) {
-    if (this.live) {
+  /** The state of a peer at the shown time, or at present if `live` is true. */
+  state(id, live = this.live) {
+    if (live) {
       const { now, received_ms } = this.#known(id);
-      return Object.assign(now, { received_ms, silent: this.silence_ms(id) > 0 });
+      return Object.assign(now, { received_ms, silent: this.silence_ms(id, live) > 0 });
     }
     if (!this.#scrubbed.has(id)) this.#scrubbed.set(id, this.#known(id).log.at(this.#shown_ms));
     return this.#scrubbed.get(id);
@@ -54,17 +55,21 @@ export class Model extends EventTarget {
     return this.#known(id).link;
   }
 
-  /** Whether a peer is paused or silent at present, whichever time is shown. */
+  /** Whether a peer is paused, unreachable or silent at present, whichever time is shown. */
   isUnresponsiveNow(id) {
-    const { now, received_ms } = this.#known(id);
-    return now.paused || Date.now() - received_ms > SILENT_MS;
+    return !isResponsive(this.state(id, true));
+  }
+
+  /** The result of `stalenessOf` for a peer at present, whichever time is shown. */
+  stalenessNow(id) {
+    return stalenessOf(this.scene(true), id);
   }
 
   /** How long a peer whose feed is open has been silent, if that is unusual; else 0. */
-  silence_ms(id) {
+  silence_ms(id, live = this.live) {
     const { link, received_ms } = this.#known(id);
     const silence_ms = Date.now() - received_ms;
-    return this.live && link === "live" && silence_ms > SILENT_MS ? silence_ms : 0;
+    return live && link === "live" && silence_ms > SILENT_MS ? silence_ms : 0;
   }
 
   /** The clients of a peer, as last reported; `reason` explains an empty list. */
@@ -87,12 +92,13 @@ export class Model extends EventTarget {
     return this.state(PAGE).groups;
   }
 
-  /** All peers at the shown time, as input for `diagnosis.js`. */
-  scene() {
-    const { groups, parted_ms } = this.state(PAGE);
-    const early = this.live && Date.now() - (this.#opened_ms ?? Date.now()) < CONNECT_MS;
-    const connecting = early ? this.ids().filter((id) => this.link(id) === "dialling" && this.state(id).role === "unknown") : [];
-    return { members: this.members, states: new Map(this.ids().map((id) => [id, this.state(id)])), groups, parted_ms, connecting, losses: this.live ? this.#losses : new Map() };
+  /** All peers at the shown time, or at present if `live` is true, as input for `diagnosis.js`. */
+  scene(live = this.live) {
+    const { groups, parted_ms } = this.state(PAGE, live);
+    const states = new Map(this.ids().map((id) => [id, this.state(id, live)]));
+    const early = live && Date.now() - (this.#opened_ms ?? Date.now()) < CONNECT_MS;
+    const connecting = early ? this.ids().filter((id) => this.link(id) === "dialling" && states.get(id).role === "unknown") : [];
+    return { members: this.members, states, groups, parted_ms, connecting, losses: live ? this.#losses : new Map() };
   }
 
   /** The first and last time for which there is data. */
@@ -223,6 +229,7 @@ export class Model extends EventTarget {
     this.#opened_ms ??= Date.now();
     if (peer.link === "live" && link === "lost") {
       this.#note(peer, { event: "page_lost" });
+      peer.clients = { clients: [], left_out: 0 }; // a restarted peer has different clients
       for (const { log } of this.#peers.values()) this.#missed(missedIn(log.frames.slice(-RECENT)));
     }
     peer.link = link;
@@ -258,6 +265,7 @@ export class Model extends EventTarget {
     const frame = { frame: "event", seq: -1, wall_ms: ms || Date.now(), mono_us: 0, fact, peer: peer.id };
     fold(peer.now, frame);
     peer.log.add(frame);
+    this.dispatchEvent(new Event("history"));
   }
 
   /** Advance the time, also while no frames arrive. */

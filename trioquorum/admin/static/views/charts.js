@@ -1,7 +1,8 @@
 // Live charts of all peers up to the shown time, with a cursor that all charts share.
 import { colour, dash, el, svg, whileShown } from "./dom.js";
-import { Palette, Plot } from "./plot.js";
+import { GAP_MS, Palette, Plot } from "./plot.js";
 import { inTurns, paced, styled, who } from "./event_text.js";
+import { isResponsive, stalenessOf } from "../model/diagnosis.js";
 import { erasOf, isMilestone } from "../model/eras.js";
 
 const WINDOWS_S = [30, 60, 120, 300, 600];
@@ -71,9 +72,10 @@ export function mount(root, { model }) {
     }
     const to_ms = model.now_ms;
     const from_ms = to_ms - window_s.value * 1000;
-    const series = ids.map((id) => [id, model.samples(id, from_ms, to_ms)]);
+    const scene = model.scene();
+    const series = ids.map((id) => seriesOf(model, scene, id, from_ms));
     const eras = led().filter((era) => era.to_ms > from_ms && era.from_ms < to_ms);
-    turns(plots, (plot) => plot.draw(series, { from_ms, to_ms, part, eras }));
+    turns(plots, (plot) => plot.draw(series, { from_ms, to_ms, part, eras, live: model.live }));
   };
   const view = whileShown(model, paced(draw));
   const again = () => {
@@ -83,6 +85,17 @@ export function mount(root, { model }) {
   addEventListener("theme", again);
   addEventListener("resize", again);
   return view;
+}
+
+/** A peer's samples from `from_ms` to the shown time, as a `Series` of `plot.js`. */
+function seriesOf(model, scene, id, from_ms) {
+  const state = scene.states.get(id);
+  const samples = model.samples(id, from_ms, model.now_ms);
+  const last_ms = samples.at(-1)?.wall_ms ?? -Infinity;
+  // The live view detects a silent peer by arrival times instead, because the peer's clock may differ from the browser's.
+  const isRecent = model.live || model.now_ms - last_ms <= GAP_MS;
+  const isOfCurrentRole = last_ms >= state.since_ms;
+  return { id, samples, isCurrent: isResponsive(state) && isRecent && isOfCurrentRole, staleness: stalenessOf(scene, id) };
 }
 
 /** The legend entry of a peer, with its line style. */

@@ -1,20 +1,23 @@
 // The clients of all peers by address and session, and their ephemeral znodes. Requested only while the view is
 // visible.
-import { el, whileShown } from "./dom.js";
+import { cardRow, el, whileShown } from "./dom.js";
 import { paced, who } from "./event_text.js";
+import { StaleNote, describeStalePeers } from "./stale_note.js";
 import { asAddress, visible } from "../model/paths.js";
 import { sessionText } from "../model/state.js";
 
 const ASK_MS = 2000;
+const HEADINGS = ["Session", "Peer", "Address", "Identity", "Timeout", "Requests", "Watches", "Ephemeral znodes"];
 const OWN = /^admin:/; // this page's session, and those of others like it
 
 /** The view; its address may name a session. */
 export function mount(root, { model, feeds }) {
   const words = el("input", { type: "search", placeholder: "address, identity, session or path", "aria-label": "Find a client" });
   const count = el("span", { class: "dim num", role: "status" });
+  const note = new StaleNote();
   const rows = el("tbody");
-  const heads = ["Session", "Peer", "Address", "Identity", "Timeout", "Requests", "Watches", "Ephemeral znodes"].map((name) => el("th", { scope: "col" }, name));
-  root.append(el("div", { class: "row" }, words, count), el("div", { class: "scrolled" }, el("table", { class: "clients" }, el("thead", {}, el("tr", {}, heads)), rows)));
+  const heads = HEADINGS.map((name) => el("th", { scope: "col" }, name));
+  root.append(el("div", { class: "row" }, words, count), note.root, el("div", { class: "scrolled" }, el("table", { class: "clients cards" }, el("thead", {}, el("tr", {}, heads)), rows)));
   let timer = null;
   let last = "";
   let wanted = ""; // the session named in the URL
@@ -22,8 +25,9 @@ export function mount(root, { model, feeds }) {
     if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients" });
   };
   const draw = () => {
+    note.show(describeStalePeers(model, "clients"));
     const part = words.value.trim().toLowerCase();
-    const told = model.ids().filter((id) => model.link(id) === "live").map((id) => ({ id, ...model.clients(id) }));
+    const told = model.ids().filter((id) => !model.isUnresponsiveNow(id)).map((id) => ({ id, ...model.clients(id) }));
     const all = told.flatMap(({ id, clients }) => clients.map((client) => ({ id, ...client, name: sessionText(client.session) })));
     const found = all.filter(({ name, address, paths, identities = [] }) => [name, address, ...identities, ...paths].some((text) => text.toLowerCase().includes(part)));
     const left_out = told.reduce((sum, each) => sum + each.left_out, 0);
@@ -54,10 +58,10 @@ export function mount(root, { model, feeds }) {
 
 function row({ id, name, address, timeout_ms, requests, ephemerals, paths, identities = [], watches = null }) {
   const links = paths.flatMap((path) => [el("a", { href: `#tree${asAddress(path)}` }, visible(path)), " "]);
-  return el("tr", {},
+  return cardRow(HEADINGS, [
     el("td", { class: "mono" }, name), el("td", {}, who(id)), el("td", { class: "mono" }, OWN.test(address) ? "a web page session" : address),
     el("td", { class: "mono" }, visible(identities.join(", "))),
     el("td", { class: "num" }, `${timeout_ms / 1000} s`), el("td", { class: "num" }, requests.toLocaleString("en")),
     el("td", { class: "num" }, watches?.toLocaleString("en")),
-    el("td", { class: "mono" }, links.length || !ephemerals ? links : ephemerals.toLocaleString("en")));
+    el("td", { class: "mono" }, links.length || !ephemerals ? links : ephemerals.toLocaleString("en"))]);
 }

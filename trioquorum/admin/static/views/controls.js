@@ -5,6 +5,7 @@ import { button, colour, el } from "./dom.js";
 import { leaderOf } from "../model/diagnosis.js";
 
 const RETRY_MS = 1500;
+const KILLED_CODE = -9; // the exit code after SIGKILL
 const SIDES = ["A", "B", "C"];
 const ORDERS = [["kill", "✕", "Kill"], ["pause", "❚❚", "Pause"], ["resume", "►", "Resume"], ["restart", "↻", "Restart"]];
 const LOOKS = { running: "●", paused: "‖", ended: "✕" };
@@ -50,7 +51,10 @@ export function mount(root, context) {
     socket = new WebSocket(socketUrl(location.origin, "/ensemble"), protocols("trioquorum.ensemble", token));
     socket.binaryType = "arraybuffer";
     socket.onmessage = ({ data }) => framesOf(data).forEach(take);
-    socket.onclose = () => { if (!model.recording) setTimeout(dial, RETRY_MS); };
+    socket.onclose = () => {
+      for (const tr of rows.children) update(tr, { state: "unknown", code: null });
+      if (!model.recording) setTimeout(dial, RETRY_MS);
+    };
   };
   dial();
   model.addEventListener("loaded", () => {
@@ -63,7 +67,7 @@ function row(id, order) {
   const acts = ORDERS.map(([what, sign, title]) => {
     const said = `${title} peer ${id}`;
     const made = button("", () => order({ do: what, peer: id }), { "data-do": what, "aria-label": said, title: said });
-    made.append(el("span", { class: "sign", "aria-hidden": "true" }, sign), el("span", { class: "wide" }, title));
+    made.append(el("span", { class: "sign", "aria-hidden": "true" }, sign), title);
     return made;
   });
   const choices = SIDES.map((side, at) => el("label", { title: `Side ${side}` }, el("input", { type: "radio", name: `side-${id}`, value: at, checked: at === 0 }), side));
@@ -75,7 +79,8 @@ function row(id, order) {
 
 function update(tr, { state, code }) {
   const sign = el("span", { class: "sign" }, `${LOOKS[state] ?? ""} `);
-  tr.querySelector(".state").replaceChildren(sign, code === null ? state : `${state} (${code})`);
+  const text = code === null ? state : `${state} (${code})`;
+  tr.querySelector(".state").replaceChildren(sign, code === KILLED_CODE ? "killed" : text);
   const may = { kill: state !== "ended", pause: state === "running", resume: state === "paused", restart: true };
   for (const each of tr.querySelectorAll("button")) {
     each.disabled = !may[each.dataset.do];

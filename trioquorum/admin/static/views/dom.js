@@ -30,6 +30,12 @@ export function button(text, clicked, attributes = {}) {
   return made;
 }
 
+/** A row of a `table.cards`. Each cell carries its column's heading, which a narrow screen shows beside the value. */
+export function cardRow(headings, cells) {
+  for (const [at, cell] of cells.entries()) cell.dataset.heading = headings[at];
+  return el("tr", {}, cells);
+}
+
 /** Have the browser save a file. */
 export function download(name, parts, type = "application/octet-stream") {
   const address = URL.createObjectURL(new Blob(parts, { type }));

@@ -46,10 +46,8 @@ class Explained {
   constructor(root, model, book) {
     this.#model = model;
     this.#book = book;
-    const older = button("‹", () => this.#move(-1), { "aria-label": "Older election" });
-    const newer = button("›", () => this.#move(1), { "aria-label": "Newer election" });
-    older.append(el("span", { class: "wide" }, " Older"));
-    newer.prepend(el("span", { class: "wide" }, "Newer "));
+    const older = button("‹ Older", () => this.#move(-1), { "aria-label": "Older election" });
+    const newer = button("Newer ›", () => this.#move(1), { "aria-label": "Newer election" });
     root.classList.add("explained");
     root.append(
       el("div", { class: "row" }, older, this.#which, newer, el("label", {}, this.#every, " include links")),
@@ -106,7 +104,7 @@ class Explained {
       return el(
         "option",
         { value: each.began_ms, selected: each === election },
-        `${clock(each.began_ms)} — ${endOf(each)}`,
+        `${clock(each.began_ms)} — ${endOf(each, each === this.#book.elections.at(-1))}`,
       );
     });
     this.#which.replaceChildren(...options.reverse());
@@ -192,8 +190,9 @@ class Explained {
   }
 }
 
-function endOf({ leader, heir, round, joined, peers }) {
-  if (leader === null) return heir === null ? "in progress" : `handover to peer ${heir}`;
+function endOf({ leader, heir, round, joined, peers, over }, isLast) {
+  if (leader === null && heir !== null) return `handover to peer ${heir}`;
+  if (leader === null) return isLast && !over ? "in progress" : "no result";
   return joined ? `${peersText(peers)} joined ${leader}` : `peer ${leader}, round ${round}`;
 }
 

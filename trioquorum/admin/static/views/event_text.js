@@ -56,16 +56,20 @@ export function arrange(parent, wanted) {
   }
 }
 
-/** Return a function that processes items in time slices; a new call cancels the previous one. */
+/**
+ * Return a function that processes items in time slices. A new call cancels the previous one, and starts at the item
+ * that was due next, because a slow machine would otherwise never reach the last items.
+ */
 export function inTurns() {
   let turn = 0;
+  let next = 0;
   return (items, act) => {
     const mine = ++turn;
     const from = (first) => {
       const began_ms = performance.now();
       for (let at = first; at < items.length; at++) {
         if (performance.now() - began_ms > TURN_MS) return setTimeout(() => { if (mine === turn) from(at); });
-        act(items[at]);
+        act(items[next++ % items.length]);
       }
     };
     from(0);

@@ -29,11 +29,10 @@ export function mount(root, context) {
     else model.scrub(null);
   };
   const live = button("● Live", () => context.toNow(), { id: "live" });
-  const replay = button("↺ ", () => context.replay(), {
+  const replay = button("↺ Election", () => context.replay(), {
     id: "replay", title: "Replay the last election in slow motion", "aria-label": "Replay the last election in slow motion",
   });
   context.replay = () => again(context, player, speed);
-  replay.append(el("span", { class: "wide" }, "Election"));
   const save = button("Save", () => saved(model), { id: "save", title: "Save the collected events as a recording" });
   const open = button("Open…", () => file.click(), { id: "open", title: "Open a recording, of a page or of `trioquorum simulate --record`" });
   root.append(

@@ -3,7 +3,7 @@ import { Flights } from "./packets.js";
 import { colour, el, svg } from "./dom.js";
 import { PeerShape } from "./peer.js";
 import { placed } from "./places.js";
-import { diagnose } from "../model/diagnosis.js";
+import { diagnose, isResponsive } from "../model/diagnosis.js";
 import { arePartitioned, addressOf, sideOf, transportsOf } from "../model/quorum.js";
 
 const JUMP_MS = 1500; // a longer step of the shown time is a jump, which is not animated
@@ -138,7 +138,7 @@ function links(ids, states, groups) {
         found.push({ kind: "cut", from: one, to: other });
         continue;
       }
-      if (!a.alive || !b.alive) continue;
+      if (!isResponsive(a) || !isResponsive(b)) continue;
       const pair = [[a, b], [b, a]].find(([it, of]) => LEARNERS.has(it.role) && it.leader === of.id && of.role === "leading");
       if (pair) found.push({ kind: pair[0].serving ? "learner" : "syncing", from: pair[0].id, to: pair[1].id });
       else if (a.election.has(other) || b.election.has(one)) found.push({ kind: "election", from: one, to: other });

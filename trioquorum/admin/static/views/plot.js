@@ -1,9 +1,9 @@
-// One chart on a canvas: one line per peer, distinguished by colour, dashes and the number at its end.
+// One chart on a canvas: one line per peer, distinguished by colour, dashes and its number in the right margin.
 import { clock, dash, el } from "./dom.js";
 import { who } from "./event_text.js";
 
-const GAP_MS = 3000; // samples farther apart than this are not joined
-const PAD = { left: 44, right: 18, top: 14, bottom: 18 };
+export const GAP_MS = 3000; // samples farther apart than this are not joined
+const PAD = { left: 44, right: 22, top: 14, bottom: 18 };
 const BAND = 9; // height of the band that shows the leader
 const COLOURS = 7;
 const HEADROOM = 1.15;
@@ -33,6 +33,9 @@ export class Palette {
 /** The metric of a chart: `value` of a sample, null where there is none; `upper` (optional) is drawn as a band above it.
  * @typedef {{title: string, unit: string, digits: number,
  *   value: function(object): ?number, upper?: function(object): ?number}} Measure */
+
+/** The samples of one peer, ascending. `isCurrent`: the last one still holds at the shown time. `staleness`: see `stalenessOf`.
+ * @typedef {{id: number, samples: object[], isCurrent: boolean, staleness: string}} Series */
 
 export class Plot {
   #measure;
@@ -73,22 +76,22 @@ export class Plot {
   }
 
   /**
-   * @param {[number, object[]][]} series peers and their samples in the time that is shown, ascending
-   * @param {{from_ms: number, to_ms: number, part: ?number, eras: object[]}} time `part` of it is pointed at; `eras` are
+   * @param {Series[]} series
+   * @param {{from_ms: number, to_ms: number, part: ?number, eras: object[], live: boolean}} time `part` of it is pointed at; `eras` are
    *   the periods of each leader, from `eras.js`
    */
-  draw(series, { from_ms, to_ms, part, eras }) {
+  draw(series, { from_ms, to_ms, part, eras, live }) {
     const { value, upper } = this.#measure;
-    const lines = series.map(([id, samples]) => [
-      id,
-      samples.map((sample) => ({
+    const lines = series.map(({ id, samples, isCurrent, staleness }) => {
+      const points = samples.map((sample) => ({
         ms: sample.wall_ms,
         value: value(sample),
         upper: upper ? upper(sample) : null,
-      })),
-    ]);
-    const most = lines.flatMap(([, points]) => points.map((each) => Math.max(each.value ?? 0, each.upper ?? 0)));
-    const top = niceTop(HEADROOM * most.reduce((a, b) => Math.max(a, b), 0));
+      }));
+      return { id, points, current: isCurrent ? points.at(-1) : null, staleness };
+    });
+    const most = lines.flatMap(({ points }) => points.map((each) => Math.max(each.value ?? 0, each.upper ?? 0)));
+    const top = axisTop(HEADROOM * most.reduce((a, b) => Math.max(a, b), 0), this.#measure.digits);
     const [width, height] = [this.#canvas.clientWidth, this.#canvas.clientHeight];
     const scale = {
       width,
@@ -98,9 +101,10 @@ export class Plot {
       y: (amount) => height - PAD.bottom - (amount / top) * (height - PAD.top - PAD.bottom),
     };
     const pen = this.#pen(width, height);
-    axes(pen, scale, this.#palette, to_ms - from_ms);
+    valueAxis(pen, scale, this.#palette);
+    timeAxis(pen, scale, to_ms - from_ms, live ? "now" : clock(to_ms));
     for (const era of eras) led(pen, era, { ...scale, from_ms, to_ms }, this.#palette);
-    for (const [id, points] of lines) this.#line(pen, id, points, scale);
+    for (const { id, points } of lines) this.#line(pen, id, points, scale);
     this.#name(pen, lines, scale);
     const at_ms = part === null ? null : from_ms + part * (to_ms - from_ms);
     if (at_ms !== null) upright(pen, scale.x(at_ms), scale, this.#palette.dim, []);
@@ -130,37 +134,24 @@ export class Plot {
     }
   }
 
-  /** The number of each peer at the end of its line; where many end together, one above the other. */
-  #name(pen, lines, { x, y }) {
-    const ends = lines
-      .map(([id, points]) => [id, points.findLast((each) => each.value !== null)])
-      .filter(([, end]) => end);
-    const placed = ends
-      .map(([id, end]) => ({ id, left: x(end.ms) + 4, base: y(end.value) + 4 }))
-      .sort((a, b) => b.base - a.base);
-    pen.setLineDash([]);
+  /** Label each line that has a current value. The labels are stacked in the right margin, where they cover no data. */
+  #name(pen, lines, { width, height, y }) {
+    const labelled = lines.filter(({ current }) => hasValue(current)).sort((a, b) => b.current.value - a.current.value);
     pen.textAlign = "left";
     pen.font = `bold ${FONT}`;
-    placed.forEach((each, at) => {
-      for (const below of placed.slice(0, at)) {
-        if (Math.abs(below.left - each.left) < LETTERS) each.base = Math.min(each.base, below.base - LETTERS);
-      }
-      pen.fillStyle = this.#palette.of(each.id);
-      pen.fillText(String(each.id), each.left, each.base);
-    });
+    let baseline = 0;
+    for (const [at, { id, current }] of labelled.entries()) {
+      const lowest = height - PAD.bottom + 4 - LETTERS * (labelled.length - 1 - at); // leaves space for the labels below
+      baseline = Math.max(baseline + LETTERS, Math.min(y(current.value) + 4, lowest));
+      pen.fillStyle = this.#palette.of(id);
+      pen.fillText(String(id), width - PAD.right + 5, baseline);
+    }
   }
 
-  /** Update the text readout with the values at the cursor, or the latest ones. */
+  /** Update the text readout with the values at the cursor, or else the current ones. */
   #read(lines, at_ms, eras) {
     const { title, unit, digits } = this.#measure;
-    const values = lines
-      .map(([id, points]) => {
-        const point = at_ms === null ? points.at(-1) : points.findLast(({ ms }) => ms <= at_ms);
-        if (!point || point.value === null || (at_ms !== null && at_ms - point.ms > GAP_MS)) return null;
-        const more = point.upper === null ? "" : ` / ${point.upper.toFixed(digits)}`;
-        return { id, text: `${point.value.toFixed(digits)}${more}` };
-      })
-      .filter(Boolean);
+    const values = lines.map((line) => ({ id: line.id, text: readoutText(line, at_ms, digits) })).filter(({ text }) => text);
     const leader = at_ms === null ? null : eras.findLast(({ from_ms, to_ms }) => from_ms <= at_ms && at_ms < to_ms);
     const when = at_ms === null ? "" : `${clock(at_ms)}  ${leader ? `★${leader.leader}` : "no leader"}  `;
     const shown = values.map(({ id, text }) => el("span", {}, who(id), `: ${text} `));
@@ -183,12 +174,23 @@ export class Plot {
   }
 }
 
+const hasValue = (point) => Number.isFinite(point?.value);
+
+/** A line's value at `at_ms` as text. If `at_ms` is null, its current value, or the reason why it has none. */
+function readoutText({ points, current, staleness }, at_ms, digits) {
+  const point = at_ms === null ? current : points.findLast(({ ms }) => ms <= at_ms && at_ms - ms <= GAP_MS);
+  const remark = at_ms === null && points.some(hasValue) ? staleness : "";
+  if (!hasValue(point)) return remark;
+  const text = [point.value, point.upper].filter(Number.isFinite).map((amount) => amount.toFixed(digits)).join(" / ");
+  return remark ? `${text} (${remark})` : text;
+}
+
 /** Split points into line segments at missing values and gaps in time. */
 function runs(points) {
   const found = [];
   let last_ms = null;
   for (const point of points) {
-    if (point.value === null || point.value === undefined) last_ms = null;
+    if (!hasValue(point)) last_ms = null;
     else {
       if (last_ms === null || point.ms - last_ms > GAP_MS) found.push([]);
       found.at(-1).push(point);
@@ -198,7 +200,7 @@ function runs(points) {
   return found;
 }
 
-function axes(pen, { width, top, height, y }, palette, span_ms) {
+function valueAxis(pen, { width, top, y }, palette) {
   pen.setLineDash([]);
   pen.lineWidth = 1;
   pen.strokeStyle = palette.line;
@@ -212,8 +214,17 @@ function axes(pen, { width, top, height, y }, palette, span_ms) {
     pen.textAlign = "right";
     pen.fillText(short(top * part), PAD.left - 6, at + 3.5);
   }
-  pen.textAlign = "left";
-  pen.fillText(`−${Math.round(span_ms / 1000)} s`, PAD.left, height - 4);
+}
+
+/** Mark and label the start, the middle and the end of the time range. */
+function timeAxis(pen, { width, height }, span_ms, endLabel) {
+  const before = (ms) => (span_ms < 120_000 ? `−${ms / 1000} s` : `−${ms / 60_000} min`);
+  for (const [part, align, label] of [[0, "left", before(span_ms)], [0.5, "center", before(span_ms / 2)], [1, "right", endLabel]]) {
+    const left = Math.round(PAD.left + part * (width - PAD.left - PAD.right));
+    pen.fillRect(left, height - PAD.bottom, 1, 4);
+    pen.textAlign = align;
+    pen.fillText(label, left, height - 3);
+  }
 }
 
 /** The leader, as a band above the chart with its number. */
@@ -245,11 +256,11 @@ function nothing(pen, { width, height }, palette) {
   pen.fillText("no samples in this range", width / 2, height / 2);
 }
 
-/** The next 1, 2 or 5 times a power of ten. */
-export function niceTop(value) {
-  if (value <= 0) return 1;
-  const power = 10 ** Math.floor(Math.log10(value));
-  return [1, 2, 5, 10].find((times) => times * power >= value) * power;
+/** The top of an axis that holds `value` in two steps. A step is 1, 2 or 5 times a power of ten, with at most `digits` decimals. */
+function axisTop(value, digits) {
+  const step = Math.max(value / 2, 10 ** -digits);
+  const power = 10 ** Math.floor(Math.log10(step));
+  return 2 * [1, 2, 5, 10].find((times) => times * power >= step) * power;
 }
 
 function short(value) {

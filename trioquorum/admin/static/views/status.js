@@ -1,7 +1,7 @@
 // The status at the shown time: each peer's problem and what it waits for, and the last election.
 import { button, el } from "./dom.js";
 import { paced, who } from "./event_text.js";
-import { degradationsOf, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
+import { degradationsOf, isResponsive, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
 import { newestOf } from "../model/replay.js";
 import { lasted, timeText } from "../model/words.js";
 
@@ -43,10 +43,10 @@ export function mount(root, context) {
 function news(scene, live) {
   const found = [];
   if (scene.groups.length) found.push(line("parted", "parted", [el("b", {}, "Partitioned "), `${time(scene.parted_ms)}. ${partitionText(scene)}`]));
-  for (const id of scene.states.keys()) {
+  for (const [id, state] of scene.states) {
     const degradations = degradationsOf(scene, id);
     if (degradations.length) found.push(line(`${id}`, "sick", [who(id), ` ${degradations.join("; ")}.`]));
-    for (const { action, reason, remedy } of scene.states.get(id).refusals) {
+    for (const { action, reason, remedy } of isResponsive(state) ? state.refusals : []) {
       found.push(line(`${id}`, "sick", [who(id), ` refuses to ${action}: ${reason}. To resolve it, ${remedy}.`]));
     }
     const matter = diagnose(scene, id);

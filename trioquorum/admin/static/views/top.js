@@ -1,6 +1,7 @@
 // The busiest clients and znodes and the slowest requests, as in `trioquorum top`. Peers sample only while it is visible.
-import { el } from "./dom.js";
+import { cardRow, el } from "./dom.js";
 import { who } from "./event_text.js";
+import { StaleNote, describeStalePeers } from "./stale_note.js";
 import { askTop } from "../net/top.js";
 import { asAddress, visible } from "../model/paths.js";
 
@@ -18,18 +19,23 @@ export function mount(root, { model, feeds, token }) {
   const total = el("strong", { class: "num total" });
   const order = el("select", {}, Object.entries(ORDERS).map(([value, name]) => el("option", { value }, name)));
   const problems = el("p", { class: "dim", role: "status" });
+  const note = new StaleNote();
   const clients = table("Busiest clients", "top-clients", ["Client", "Peer", "Requests/s", "Bytes/s", "Watches", "Identity"]);
   const paths = table("Busiest znodes", "top-paths", ["Path", "Writes/s", "Reads/s"]);
   const slowest = table("Slowest requests of the last minute", "top-slowest", ["ms", "Queued", "Quorum", "Disk", "Request", "Path", "Client", "Peer"]);
   root.append(el("div", { class: "row" }, total, el("span", { class: "grow" }), el("label", {}, "Sort clients by ", order)),
-    problems, clients.root, paths.root, slowest.root);
+    note.root, problems, clients.root, paths.root, slowest.root);
   let replies = [];
   const draw = () => {
+    note.show(describeStalePeers(model, "requests"));
+    replies = replies.filter(({ id }) => !model.isUnresponsiveNow(id));
     const good = replies.filter(({ error }) => !error);
     const all = (name) => good.flatMap((reply) => reply[name].map((row) => ({ ...row, peer: reply.id })));
-    total.textContent = `${Math.round(good.reduce((sum, it) => sum + it.requests_per_s, 0)).toLocaleString("en")} requests/s`;
-    problems.textContent = replies.filter(({ error }) => error).map(({ id, error }) => `Peer ${id}: ${error}`).join(" ") ||
-      (replies.length ? "" : "No peer is reachable.");
+    const requests_per_s = Math.round(good.reduce((sum, it) => sum + it.requests_per_s, 0));
+    total.textContent = good.length ? `${requests_per_s.toLocaleString("en")} requests/s` : "No measurements";
+    const errors = replies.filter(({ error }) => error).map(({ id, error }) => `Peer ${id}: ${error}`);
+    problems.textContent = model.recording ? "A recording holds no requests." : errors.join(" ");
+    for (const each of [clients, paths, slowest]) each.root.hidden = !good.length;
     clients.show(highest(all("clients"), (row) => row[order.value]).map((row) => [
       client(row), el("td", {}, who(row.peer)), number(row.requests_per_s), number(row.bytes_per_s), number(row.watches), text(visible(row.identities.join(", ")))]));
     const merged = [...Map.groupBy(all("paths"), ({ path }) => path)].map(([path, rows]) =>
@@ -39,10 +45,15 @@ export function mount(root, { model, feeds, token }) {
       ...[row.ms, row.queued_ms, row.quorum_ms, row.flush_ms].map(number), text(row.request), znode(row.path), client(row), el("td", {}, who(row.peer))]));
   };
   order.addEventListener("change", draw);
+  // Remove a failed peer's rows at once, because the next poll may wait for that peer until its timeout.
+  model.addEventListener("change", () => {
+    if (replies.some(({ id }) => model.isUnresponsiveNow(id))) draw();
+  });
   let turn = 0; // changes whenever the view is shown or hidden, which ends the running loop
   const poll = async (own) => {
     while (own === turn) {
-      const found = await Promise.all(feeds.heard().map(async (id) => ({ ...await askTop(feeds.adminOf(id), token), id })));
+      const ids = feeds.heard().filter((id) => !model.isUnresponsiveNow(id));
+      const found = await Promise.all(ids.map(async (id) => ({ ...await askTop(feeds.adminOf(id), token), id })));
       if (own !== turn) return;
       replies = found;
       draw();
@@ -52,8 +63,9 @@ export function mount(root, { model, feeds, token }) {
   return {
     shown(on) {
       turn += 1;
-      if (model.recording) problems.textContent = "A recording holds no requests.";
-      else if (on) poll(turn);
+      replies = [];
+      draw();
+      if (on && !model.recording) poll(turn);
     },
   };
 }
@@ -61,7 +73,7 @@ export function mount(root, { model, feeds, token }) {
 function table(title, name, heads) {
   const body = el("tbody");
   const root = el("section", {}, el("h3", {}, title),
-    el("div", { class: "scrolled" }, el("table", { class: name }, el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col" }, head)))), body)));
+    el("div", { class: "scrolled" }, el("table", { class: `${name} cards` }, el("thead", {}, el("tr", {}, heads.map((head) => el("th", { scope: "col" }, head)))), body)));
   const empty = () => [el("tr", {}, el("td", { class: "dim", colspan: heads.length }, "none"))];
-  return { root, show: (rows) => body.replaceChildren(...(rows.length ? rows.map((cells) => el("tr", {}, cells)) : empty())) };
+  return { root, show: (rows) => body.replaceChildren(...(rows.length ? rows.map((cells) => cardRow(heads, cells)) : empty())) };
 }

@@ -11,6 +11,7 @@ import { Follower } from "./follow.js";
 import { NodeView } from "./node.js";
 import { askPastOfAll } from "../net/past.js";
 import { pathField, searchField } from "./search.js";
+import { StaleNote } from "./stale_note.js";
 import { styled } from "./event_text.js";
 
 const CHILDREN_CHANGED = 4; // the type of an event
@@ -58,7 +59,7 @@ export function mount(root, context) {
     const ids = usablePeers();
     const wanted = Number(via.value);
     const others = ids.filter((each) => each !== failed);
-    const isWell = (each) => model.state(each).serving && !model.state(each).paused;
+    const isWell = (each) => model.state(each).serving && !model.stalenessNow(each);
     const id = ids.includes(wanted) ? wanted : others.find(isWell) ?? others[0] ?? ids[0];
     return id === undefined ? null : [id, feeds.adminOf(id)];
   };
@@ -101,6 +102,7 @@ export function mount(root, context) {
 
   root.append(
     trace.root,
+    staleTreeNote(model, () => session),
     el("div", { class: "row" }, field.root, search.root, login(() => session, logins, peersInfo.sasl, toast)),
     el("div", { class: "browser" }, el("div", { class: "left" }, list.root, search.results),
       el("div", { class: "right" }, detail, el("div", { class: "watches" }, el("h3", {}, "Watches that fired"), news))),
@@ -129,6 +131,22 @@ export function mount(root, context) {
       if (model.recording) status.textContent = "a recording holds no znode data";
     },
   };
+}
+
+/** A warning that appears while the session cannot read current znodes. */
+function staleTreeNote(model, session) {
+  const note = new StaleNote();
+  let hasConnected = false; // no znodes are shown before the first connection
+  model.addEventListener("change", () => {
+    const isConnected = session()?.state === "connected";
+    hasConnected ||= Boolean(session()?.id);
+    const staleness = isConnected && model.stalenessNow(session().peer);
+    if (!hasConnected) return;
+    if (model.recording) note.show("These znodes are not part of the recording, and may be outdated.");
+    else if (!isConnected) note.show("These znodes may be outdated, because the page's session is disconnected.");
+    else note.show(staleness && `These znodes may be outdated, because they come from peer ${session().peer} (${staleness}).`);
+  });
+  return note.root;
 }
 
 function login(session, logins, hasSasl, toast) {
