@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec import structs
 
+from tests.kit import pki
 from tests.kit.certificates import Authority, peer_sasl, peer_tls
 from trioquorum.tools.backup.archive import Counts
 from trioquorum.tools.takeover import admission, checks
@@ -210,6 +211,23 @@ async def test_tls_only_members_are_queried_over_tls(tmp_path: Path) -> None:
     # Its key is missing, which would show only when the old server is stopped.
     [reason] = in_the_way(three(), ENSEMBLE, [found], "trioquorum")
     assert f"{tmp_path}/none: cannot be read" in reason
+
+
+@pytest.mark.parametrize("prefix", ["ssl", "ssl.quorum"])
+@pytest.mark.parametrize("is_retired", [False, True])
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_expired_ca_is_reported_and_blocks_if_it_is_needed(tmp_path, prefix, is_retired, is_local):
+    cas = [pki.ca("old", ends=-1), *[pki.ca("new")] * is_retired]
+    files = pki.write_files(tmp_path, [pki.leaf(cas[-1])], cas)
+    lines = [f"{prefix}.keyStore.location={files['key_file']}", f"{prefix}.trustStore.location={files['trust_file']}"]
+    lines += (
+        ["secureClientPort=2281"] if prefix == "ssl" else ["sslQuorum=true", f"{prefix}.hostnameVerification=false"]
+    )
+    found = [await read_file((local if is_local else file)(tmp_path, *lines))]
+    reasons = "".join(in_the_way(three(), ENSEMBLE, found, "trioquorum"))
+    assert (f"{files['trust_file']}: the CA CN=old expired on " in reasons) == (is_local and not is_retired)
+    assert "has expired CAs (CN=old)" in "".join(remarks(three(), found))
+    assert "CN=old" not in "".join(in_the_way(three(), ENSEMBLE, found, "ZooKeeper"))
 
 
 async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> None:
