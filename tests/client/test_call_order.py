@@ -1,0 +1,204 @@
+"""Calls are sent once each, in the order in which they were made, even if they wait for a connection or a slot."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import anyio
+import pytest
+import trio
+
+from tests.client.kit import BACKENDS, SESSION, play, reply_frame, stat
+from tests.kit.launcher import WITHIN_S, wait_until
+from trioquorum.client import ConnectionLoss, SessionExpiredError, State, blocking, connect, session
+from trioquorum.client.core import request_path
+from trioquorum.client.recipes import Lock
+from trioquorum.errors import LocalProtocolError
+from trioquorum.testing import open_ensemble
+from trioquorum.wire.client import event_frame
+from trioquorum.wire.records import DataResponse, EventType, Op
+from trioquorum_transports.memory import MemoryNetwork
+
+on_both_backends = pytest.mark.parametrize("backend", BACKENDS)
+
+PATHS = [f"/{number}" for number in range(60)]
+
+
+async def interrupt(server, outage_s=1):
+    """Grant a session, drop its connection, and return the next connection, resumed after ``outage_s``."""
+    first = await server.accept()
+    await first.welcome()
+    await anyio.sleep(0.1)
+    await first.drop()
+    second = await server.accept()
+    await anyio.sleep(outage_s)
+    await second.welcome()
+    return second
+
+
+async def answer_deletes(conversation, paths):
+    for path in paths:
+        xid, body = await conversation.expect(Op.DELETE)
+        assert request_path(Op.DELETE, body) == path
+        await conversation.reply(xid)
+    await conversation.close_session()
+
+
+async def wait_disconnected(client):
+    while client.state is State.CONNECTED:
+        await anyio.sleep(0.01)
+
+
+@on_both_backends
+@pytest.mark.parametrize("slots", [1, 7, 1000])
+@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize("waiting", [1, 30, len(PATHS)])
+def test_calls_follow_the_credentials_in_order(backend, monkeypatch, slots, expires, waiting):
+    """The session resumes when ``waiting`` calls have been made, and each later loop turn makes another call."""
+    monkeypatch.setattr(session, "REQUESTS_INFLIGHT_MAX", slots)
+    unused = PATHS[::-1]
+
+    async def serve(server):
+        conversation = await server.accept()
+        await conversation.welcome()
+        await conversation.reply((await conversation.expect(Op.AUTH))[0])
+        await conversation.drop()
+        conversation = await server.accept()
+        await anyio.sleep(1)
+        if expires:
+            await conversation.welcome(timeout_ms=0)
+            conversation = await server.accept()
+        server.resuming.set()
+        await conversation.welcome(session=SESSION + expires)
+        await conversation.reply((await conversation.expect(Op.AUTH))[0])
+        await answer_deletes(conversation, PATHS)
+
+    async def use(server):
+        async def delete_next():
+            await client.delete(unused.pop())
+
+        server.resuming = anyio.Event()
+        async with connect(server.dial, renew=True) as client, anyio.create_task_group() as tasks:
+            await client.add_auth("digest", b"user:password")
+            await wait_disconnected(client)
+            for number in range(len(PATHS)):
+                await (server.resuming.wait() if number >= waiting else anyio.sleep(0))
+                tasks.start_soon(delete_next)
+
+    play(backend, serve, use)
+
+
+@on_both_backends
+def test_failed_calls_are_not_sent_and_do_not_block_the_queue(backend):
+    async def serve(server):
+        await answer_deletes(await interrupt(server, 3), ["/kept"])
+
+    async def use(server):
+        async def write_too_much():
+            with pytest.raises(LocalProtocolError):
+                await client.set("/large", bytes(1 << 20))
+
+        async with connect(server.dial, request_timeout_ms=2000) as client, anyio.create_task_group() as tasks:
+            await wait_disconnected(client)
+            with pytest.raises(ConnectionLoss, match="no connection within 2 s"):
+                await client.delete("/timed-out")
+            tasks.start_soon(write_too_much)
+            with anyio.move_on_after(0.1):
+                await client.delete("/cancelled")
+            await client.delete("/kept")
+
+    play(backend, serve, use)
+
+
+@on_both_backends
+def test_waiting_call_gets_a_full_timeout_for_its_reply_and_is_never_sent_again(backend):
+    async def serve(server):
+        second = await interrupt(server)
+        xid, _ = await second.expect(Op.DELETE)
+        await second.expect(Op.DELETE)
+        await anyio.sleep(1.9)
+        await second.reply(xid)
+        await second.drop()
+        third = await server.accept()
+        await third.welcome()
+        await answer_deletes(third, ["/next"])
+
+    async def use(server):
+        async with connect(server.dial, request_timeout_ms=2000) as client, anyio.create_task_group() as tasks:
+            await wait_disconnected(client)
+            tasks.start_soon(client.delete, "/slow")
+            await anyio.sleep(0.01)
+            with pytest.raises(ConnectionLoss):
+                await client.delete("/lost")
+            await client.delete("/next")
+
+    play(backend, serve, use)
+
+
+@on_both_backends
+@pytest.mark.parametrize("slots", [7, 1000])
+def test_waiting_read_returns_before_its_watcher_is_called(backend, monkeypatch, slots):
+    monkeypatch.setattr(session, "REQUESTS_INFLIGHT_MAX", slots)
+    seen = {path: [] for path in PATHS}
+
+    async def serve(server):
+        conversation = await interrupt(server)
+        for _ in PATHS:
+            xid, body = await conversation.expect(Op.GET_DATA)
+            event = event_frame(EventType.NODE_DELETED, request_path(Op.GET_DATA, body), -1)
+            await conversation.send(reply_frame(xid, DataResponse(b"", stat())) + event)
+        await conversation.close_session()
+
+    async def use(server):
+        async def read(path):
+            await client.get(path, lambda _: seen[path].append("event"))
+            seen[path].append("reply")
+
+        async with connect(server.dial) as client, anyio.create_task_group() as tasks:
+            await wait_disconnected(client)
+            for path in PATHS:
+                tasks.start_soon(read, path)
+
+    play(backend, serve, use)
+    assert seen == {path: ["reply", "event"] for path in PATHS}
+
+
+@pytest.mark.parametrize("through", ["holder", "other"])
+@pytest.mark.parametrize("is_shielded", [False, True])
+async def test_waiting_call_is_not_sent_under_a_lost_lock(autojump_clock, through, is_shielded):
+    async def heal_after_expiry():
+        await trio.sleep(30)
+        network.heal_all()
+
+    async with open_ensemble(network := MemoryNetwork()) as ensemble, trio.open_nursery() as nursery:
+        await ensemble.wait_serving()
+        options = {"request_timeout_ms": 100_000, "renew": True}
+        async with ensemble.client(1, **options) as holder, ensemble.client(1, **options) as other:
+            writer = holder if through == "holder" else other
+            with suppress(SessionExpiredError):
+                async with Lock(holder, "/lock"):
+                    network.break_links("client", "peer1")
+                    network.cut("client", "peer1")
+                    await wait_disconnected(writer)
+                    nursery.start_soon(heal_after_expiry)
+                    with trio.CancelScope(shield=is_shielded):
+                        await writer.create("/stale")
+            assert await writer.exists("/stale") is None
+
+
+@pytest.mark.realtime
+def test_calls_of_threads_keep_their_order_across_a_reconnect(zookeeper, monkeypatch):
+    """The client's event loop is busy while the threads make their calls, so it finds all of them at once."""
+    with blocking.Client(zookeeper.hosts, request_timeout_ms=60_000) as client, ThreadPoolExecutor(20) as pool:
+        zookeeper.stop()
+        wait_until("the client is disconnected", lambda: client.state is State.CONNECTING)
+        thread, resume, scheduled = client._shared.running(), threading.Event(), threading.Semaphore(0)
+        call_soon, writes = thread.call_soon, []
+        call_soon(lambda: resume.wait(WITHIN_S))
+        monkeypatch.setattr(thread, "call_soon", lambda function: (call_soon(function), scheduled.release())[0])
+        for _ in range(20):
+            writes.append(pool.submit(client.set, "/", b""))
+            assert scheduled.acquire(timeout=WITHIN_S)
+        resume.set()
+        zookeeper.start()
+        assert [each.result().version for each in writes] == list(range(1, 21))
