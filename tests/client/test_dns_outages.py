@@ -129,6 +129,30 @@ def test_attempt_follows_the_answer_of_its_lookup(server, dns, monkeypatch, look
     assert tried == [HERE] * (lookup == "slow") + [ELSEWHERE]
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("fault", ["EAI_AGAIN", "EAI_NONAME"])
+@pytest.mark.parametrize("dns_fails_again", [False, True])
+def test_attempt_restarts_when_its_host_returns(server, dns, monkeypatch, dns_fails_again, fault, backend):
+    async def lose_syn(*_):
+        dns.fault = None
+        await anyio.sleep_forever()
+
+    async def main():
+        dial = Server("a.test", server.port)
+        await (await dial()).aclose()
+        dns.fault = fault
+        with monkeypatch.context() as patch, anyio.fail_after(20):
+            patch.setattr(anyio, "connect_tcp", lose_syn)
+            with pytest.raises(probes.LINK_ERRORS, match="resolves again"):
+                await dial()
+        dns.fault = fault if dns_fails_again else None
+        await (await dial()).aclose()
+
+    monkeypatch.setattr(host_addresses, "REFRESH_TIMEOUT_S", 20)
+    monkeypatch.setattr(host_addresses, "RETRY_DELAY_S", 0.01)
+    anyio.run(main, backend=backend)
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
     dial = Server("a.test", server.port)
