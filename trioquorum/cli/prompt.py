@@ -27,7 +27,7 @@ from trioquorum.cli.past import random_session_timeout_ms
 from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.signatures import INHERIT_OPTIONS, build_command, command_signature
 from trioquorum.cli.znodes import paths
-from trioquorum.client import Client
+from trioquorum.client import Client, State
 from trioquorum.errors import TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
@@ -150,7 +150,8 @@ class Prompt:
 
     def _run_in_session(self, work: Work, options: ConnectionOptions) -> None:
         if self._client.state.ended:
-            typer.echo("trioquorum: the session expired; started a new one, without earlier logins", err=True)
+            cause = "a server refused the login" if self._client.state is State.AUTH_FAILED else "the session expired"
+            typer.echo(f"trioquorum: {cause}; starting a new session, without earlier logins", err=True)
             self._thread.stop()
             self._logins.clear()
             self._client = self._open_session()

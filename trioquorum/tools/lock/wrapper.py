@@ -22,14 +22,15 @@ from typing import Final, NamedTuple
 
 import trio
 
-from trioquorum.client import Client
+from trioquorum.client import Client, State
 from trioquorum.client.recipes import Lock, LockHandle, TimedLease
 from trioquorum.client.recipes.handles import get_hold
 from trioquorum.client.recipes.retry import retry_call, watch_for_change
+from trioquorum.client.tls_refusals import add_certificate_advice, is_certificate_refusal
 from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.process.lifecycle import notice
 from trioquorum.process.printable import printable
-from trioquorum.tools.lock.command import GuardedCommand, open_command
+from trioquorum.tools.lock.command import GuardedCommand, open_command, report
 from trioquorum.tools.lock.watchdog import JOB_CONTROL_SIGNALS
 
 NOT_ACQUIRED: Final = 75
@@ -112,6 +113,7 @@ class Wrapper:
         self._scope = trio.CancelScope()
         self._early_outcome: Outcome | None = None  # why the command is not started
         self._loss = ""
+        self._refusal = ""  # the refused login or certificate that explains a loss
 
     def on_signal(self, number: int) -> None:
         """Forward a signal to the command, or end the wait for the lock. This runs in a signal handler."""
@@ -137,18 +139,36 @@ class Wrapper:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._monitor_watchdog)
                 async with connection as client:
+                    nursery.start_soon(self._report_outages, client)  # noqa: ASYNC111 - it only reads the state
                     for scheme, secret in identities:
                         await client.add_auth(scheme, secret)
                     try:
                         await self._run_locked(client)
                     except (TimedOut, ValueError) as error:  # ValueError: the period's znode contains no lease.
-                        self._stop_waiting(Outcome(NOT_ACQUIRED, str(error)))
+                        refusal = _describe_refusal(client)
+                        reason = f"{self._job.path} was not acquired: {refusal}" if refusal else str(error)
+                        self._stop_waiting(Outcome(NOT_ACQUIRED, reason))
                 nursery.cancel_scope.cancel()
 
     async def _monitor_watchdog(self) -> None:
         await self._command.wait_watchdog_ended()
         if not self._command.is_requested:
             self._stop_waiting(Outcome(NOT_ACQUIRED, f"{self._job.path} was not acquired: the watchdog process failed"))
+
+    async def _report_outages(self, client: Client) -> None:
+        """While waiting for the lock, print each new error of an outage that has lasted for a session timeout."""
+        dialer = client.shared_session.dialer
+        began_at, reported = dialer.disconnected_at, set[str]()
+        while not self._command.is_requested:
+            if began_at != dialer.disconnected_at:
+                began_at, reported = dialer.disconnected_at, set()
+            timeout_s = client.session_timeout_ms / 1000
+            outage_s = client.shared_session.clock.now() - began_at if client.state is State.CONNECTING else 0.0
+            if outage_s >= timeout_s and dialer.failure not in reported:
+                reported.add(dialer.failure)
+                problem = f"no connection for {outage_s:.0f} s; last attempt: {add_certificate_advice(dialer.failure)}"
+                report(printable(f"still waiting for {self._job.path}: {problem}"))
+            await trio.sleep(timeout_s - outage_s % timeout_s)
 
     async def _run_locked(self, client: Client) -> None:
         job, began = self._job, trio.current_time()
@@ -191,7 +211,10 @@ class Wrapper:
             notice(f"the servers have changed the session timeout to {granted_ms / 1000:g} s, which is their limit")
         session = client.shared_session
         session.dialer.attempt_timeout_s = max(RECONNECT_S_MIN, RECONNECT_FRACTION * session.lease.timeout_s)
-        await self._command.run(session.lease, handle)
+        try:
+            await self._command.run(session.lease, handle)
+        finally:
+            self._refusal = _describe_refusal(client)
 
     async def _observe(self, client: Client, lock: Lock, scope: trio.CancelScope) -> None:
         """Run the tasks that accompany the wait for the lock, until ``scope`` is cancelled."""
@@ -247,7 +270,7 @@ class Wrapper:
     def decide_outcome(self) -> Outcome:
         """Return the exit code and the message, after ``run`` has returned."""
         command, path, program = self._command, self._job.path, self._job.words[0]
-        reason = self._loss or _LEASE_ENDING
+        reason = self._refusal or self._loss or _LEASE_ENDING
         if not command.is_started:
             return self._early_outcome or Outcome(NOT_ACQUIRED, f"{path} was lost before the command started: {reason}")
         if command.exec_errno == errno.ENOENT and shutil.which(program):
@@ -263,6 +286,14 @@ class Wrapper:
         if not command.is_finished and not self._loss:
             reason = "the watchdog process failed"
         return Outcome(LOST, f"{path} was lost, and the command was ended: {reason}")
+
+
+def _describe_refusal(client: Client) -> str:
+    """Describe the refused login or certificate that keeps ``client`` disconnected, or return an empty string."""
+    if client.state is State.AUTH_FAILED:
+        return "authentication failed; check the user name and password in --auth-file"
+    failure = client.shared_session.failure
+    return f"cannot reconnect to {add_certificate_advice(failure)}" if is_certificate_refusal(failure) else ""
 
 
 def die_of_sigint() -> None:
