@@ -1,24 +1,22 @@
-"""The manual's recipe for a cleanup that a cancellation must not interrupt, as it is written in ``async.md``."""
+"""The manual's recipe for a cleanup that a cancellation must not interrupt, as it is written in ``api/locks.md``."""
 
 import asyncio
-import re
-from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "ops/docs/async.md"
+from tests.project.docs.pages import blocks
+
 TURNS = 10
 """Enough turns of the event loop for a cancellation to reach every task."""
 
 
 def load_recipe(clean_up):
-    """Return an async function that is made of the recipe's three statements."""
-    start, body, final = re.findall(r"`(task = .*?|await .*?)`", PAGE.read_text("utf-8").split("To protect such")[1])[
-        :3
-    ]
-    namespace = {"asyncio": asyncio, "clean_up": clean_up}
-    exec(f"async def protect():\n {start}\n try: {body}\n finally: {final}", namespace)  # noqa: S102
-    return namespace["protect"]
+    """Return the recipe's function ``work``, with ``clean_up`` as its cleanup."""
+    (program,) = blocks("ops/docs/api/locks.md", "python")
+    namespace = {"__name__": "protected_cleanup"}
+    exec(program, namespace)  # noqa: S102
+    namespace["clean_up"] = clean_up
+    return namespace["work"]
 
 
 async def let_tasks_run():
