@@ -1,4 +1,4 @@
-"""The procedures for certificates, CAs, revocation lists and Kerberos, whose clients all connect with TLS."""
+"""The procedures of ``ops/docs/credentials.md`` for certificates, CAs, revocation lists and Kerberos."""
 
 import socket
 import ssl

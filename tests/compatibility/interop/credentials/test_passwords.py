@@ -1,4 +1,4 @@
-"""The procedures for passwords and tokens."""
+"""The procedures of ``ops/docs/credentials.md`` for passwords and tokens."""
 
 import http.client
 from contextlib import closing, suppress
