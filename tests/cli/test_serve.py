@@ -125,6 +125,7 @@ async def test_shutdown_timeout_forces_exit(
         raise Left(code, trio.current_time())
 
     monkeypatch.setattr(os, "_exit", leave)
+    monkeypatch.setattr(lifecycle, "collapse_memory", trio.sleep_forever)  # It would start a thread.
     start_s = trio.current_time()
     with pytest.RaisesGroup(Left) as caught:
         await lifecycle.run_until_signalled(stuck)
