@@ -332,14 +332,14 @@ def test_revoke_a_certificate(deployment, ca, tmp_path):
     deployment.start(login)
     old_client = renew_client(login, clients_ca.issue("new.pem"))
     old_server = install(tmp_path / "old.pem", deployment.homes[1] / "server.pem")
-    new = renew_servers(deployment, ca)
+    new_server = install(deployment.homes[1] / "server.pem", ca.issue("new.pem"))
     deployment.distribute("clients-ca.pem", clients_ca.revoke(old_client))
     deployment.distribute("ca.pem", ca.revoke(old_server))
     deployment.settings |= {"tls.crl": True, "peer_tls.crl": True}
     deployment.roll()
     deployment.finish(login)
     check_replaced(deployment.tls_ports, old_client, login.certificate)
-    check_replaced(deployment.election_ports, old_server, new[1])
+    check_replaced(deployment.election_ports, old_server, new_server)
 
 
 @pytest.mark.nightly
