@@ -2,7 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import anyio
 import pytest
@@ -202,3 +202,29 @@ def test_calls_of_threads_keep_their_order_across_a_reconnect(zookeeper, monkeyp
         resume.set()
         zookeeper.start()
         assert [each.result().version for each in writes] == list(range(1, 21))
+
+
+@pytest.mark.parametrize("is_bare", [False, True], ids=["block", "acquire and release"])
+@pytest.mark.parametrize("waits_for", ["slot", "connection"])
+async def test_calls_that_wait_under_a_lock_precede_its_release(waits_for, is_bare, autojump_clock, monkeypatch):
+    monkeypatch.setattr(session, "REQUESTS_INFLIGHT_MAX", 4)
+    network = MemoryNetwork()
+    async with open_ensemble(network) as ensemble, ensemble.client(1, node="holder") as client:
+        await client.create("/value")
+        await client.create("/lock")
+        network.delay("holder", "peer1", 0.01)
+        lock = Lock(client, "/lock")
+        async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+            if is_bare:
+                await lock.acquire()
+                stack.push_async_callback(lock.release)
+            else:
+                await stack.enter_async_context(lock)
+            if waits_for == "connection":
+                network.break_links("holder", "peer1")
+                await wait_disconnected(client)
+            for _ in range(20):
+                nursery.start_soon(client.set, "/value", b"")
+            await trio.sleep(0.001)
+        value, parent = await client.exists("/value"), await client.exists("/lock")
+        assert (value.version, value.mzxid < parent.pzxid) == (20, True)
