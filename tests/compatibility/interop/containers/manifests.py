@@ -171,8 +171,9 @@ def _run_commands(cluster, manifest):
         return re.search(r"(zookeeper-\d)\S* .* leader", status)[1]
 
     leader = find_leader()
-    output = cluster.run_script(f"leader={leader}\n{_read_script('handover')}", manifest.scope, cwd=ROOT)
-    require(PARENT in output and "vote" in output, f"history or explain showed nothing: {output}")
+    script = f"leader={leader}\n{_read_script('explain').strip()} || test $? = 3\n{_read_script('handover')}"
+    output = cluster.run_script(script, manifest.scope, cwd=ROOT)
+    require(PARENT in output and "was elected" in output, f"history or explain showed nothing: {output}")
     require(find_leader() != leader, f"{leader} still leads after the handover: {output}")
     report("zookeeper: status, history, explain and handover work in a pod")
 
