@@ -13,7 +13,10 @@ from tests.compatibility.interop.kit import write_through
 from tests.kit.launcher import Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
 from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
+from tests.kit.raw_clients import Raw, connect_frame, request
 from tests.kit.samples import sample
+from tests.tree.kit import at, multi
+from trioquorum.errors import Code
 from trioquorum.wire.records import Op
 
 pytestmark = [
@@ -187,3 +190,18 @@ def test_mixed_ensemble_recovers_when_designated_leader_dies(tmp_path: Path) -> 
 def leads(ensemble: MixedEnsemble, i: int) -> bool:
     """Return whether the log output of server ``i`` shows that it has started to lead."""
     return any(sign in ensemble.servers[i].output() for sign in ("new=leading", "Peer state changed: leading"))
+
+
+def test_abandoned_multi_does_not_answer_a_newer_write_under_a_java_leader(tmp_path):
+    """ZooKeeper reports SESSIONMOVED inside the multi's transaction, and lets an empty multi succeed."""
+    empty, moved = (request(1, Op.MULTI, multi(*parts)) for parts in ([], [(Op.DELETE, at("/missing"))]))
+    delete = request(1, Op.DELETE, at("/missing").encode())
+    with MixedEnsemble(tmp_path, {1: "ours", 2: "java"}) as ensemble:
+        assert ensemble.start(2, 1).wait_serving()[2] == "leader"
+        for abandoned, newer in [(empty, delete), (moved, delete), (moved, moved)] * 10:
+            with Raw(ensemble.ports[2]) as old, Raw(ensemble.ports[1]) as new:
+                old.handshake(connect_frame(20_000))
+                new.handshake(connect_frame(20_000, old.session, old.password))
+                old.send(abandoned)
+                reply = new.send(newer).frame()
+                assert reply is None or Code.NONODE.to_bytes(4, signed=True) in reply
