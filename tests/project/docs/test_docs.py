@@ -42,6 +42,7 @@ OF_OTHERS = {
 """Programs that the pages show and this package does not bring."""
 COMMANDS: dict[str, Any] = get_command(cli.app).commands  # type: ignore[attr-defined]
 FOLLOWING_TESTS = (
+    "tests/compatibility/interop/credentials/test_certificates.py",
     "tests/project/docs/test_operations.py",
     "tests/project/docs/test_three_servers.py",
     "tests/project/docs/test_write_a_transport.py",
