@@ -67,6 +67,7 @@ def test_tabs_mark_a_failed_peer_until_it_recovers(each_browser, running, fault,
     leader = open_healthy(tab, running)
     peer = leader if role == "leader" else leader % 3 + 1
     name = f"peer {peer}"
+    note = f"no connection to {name}" if fault == "kill" else f"Peer {peer} (is|has) {staleness}"
     connect_tree(tab, peer)
     tab.click("#tab-clients")
     tab.wait_for_text(".clients .who", lambda text: name in text)
@@ -74,7 +75,7 @@ def test_tabs_mark_a_failed_peer_until_it_recovers(each_browser, running, fault,
     with inject(tab, running, fault, peer):
         for view in ("clients", "top"):
             tab.click(f"#tab-{view}")
-            tab.wait_for_text(f".view-{view} .stale-note", re.compile(f"Peer {peer} (is|has) {staleness}").search)
+            tab.wait_for_text(f".view-{view} .stale-note", re.compile(note).search)
             if fault != "cut":
                 tab.wait_for_text(f".view-{view} .who", lambda text: name not in text)
         tab.click("#tab-tree")
@@ -199,6 +200,49 @@ def test_leader_band_ends_before_a_successor_is_elected(modules, fault):
     chart = draw_chart(modules, fault=fault)
     [middle] = (label["x"] for label in chart["labels"] if label["text"].endswith("30 s"))
     assert chart["band_end"] == pytest.approx(middle, abs=2)
+
+
+def test_status_omits_what_a_paused_peer_last_reported(modules):
+    script = """async () => {
+        const model = new (await import("/model/model.js")).Model();
+        const refusals = [{ action: "vote", reason: "the disk is full", remedy: "free some space" }];
+        for (const id of [1, 2]) {
+            model.take(id, { frame: "event", seq: -1, wall_ms: 1, fact: { event: "state_changed", new: "looking" } });
+            model.take(id, { frame: "sample", wall_ms: 2, refusals });
+        }
+        model.ensembleIs({ peers: [{ id: 1, state: "paused", since_wall_ms: 3 }], groups: [], parted_wall_ms: 0 });
+        (await import("/views/status.js")).mount(document.body, { model, book: { elections: [] } });
+        return [document.body.textContent, (await import("/model/health.js")).headlineOf(model.scene())];
+    }"""
+    status, headline = modules.evaluate(script)
+    assert re.findall(r"peer (\d) refuses", status) == ["2"]
+    assert headline == "no leader; 1 of 2 peers are in an election"
+
+
+NOTE = """async (situation) => {
+    const model = new (await import("/model/model.js")).Model();
+    const report = (id, fact) => model.take(id, { frame: "event", seq: -1, wall_ms: 1, fact });
+    model.members = [1, 2, 3].map((id) => ({ id, role: "participant", group: null }));
+    for (const id of ["proxy", "java"].includes(situation) ? [1, 2] : [1, 2, 3]) {
+        const role = id === 1 ? "leading" : "following";
+        model.linkIs(id, "live");
+        report(id, { event: "state_changed", new: situation === "looking" ? "looking" : role });
+    }
+    if (situation === "java") report(1, { event: "member_seen", member: 3, role: "follower", runs: "ZooKeeper" });
+    if (situation === "removed") model.linkIs(model.members.pop().id, "lost");
+    return (await import("/views/stale_note.js")).describeStalePeers(model, "clients");
+}"""
+NO_CONNECTION = r"This page has no connection to peer 3, [^.]*\."
+NOTES = {"proxy": NO_CONNECTION, "java": NO_CONNECTION, "removed": "", "looking": r"(Peer \d has no quorum.*){3}"}
+
+
+@pytest.mark.parametrize("situation", NOTES)
+def test_note_claims_only_what_the_page_knows(modules, situation):
+    assert re.fullmatch(NOTES[situation], modules.evaluate(NOTE, situation))
+
+
+def test_certificate_problem_is_a_warning(modules):
+    assert modules.evaluate("import('/model/words.js').then(({ isWarning }) => isWarning('certificate_problem'))")
 
 
 def test_slow_machine_still_redraws_every_chart(modules):

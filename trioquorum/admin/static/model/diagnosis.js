@@ -91,7 +91,7 @@ export function stalenessOf(scene, id) {
   if (!state?.alive) return "unreachable";
   if (state.silent) return "silent";
   const isAlone = (peer) => scene.states.has(peer) && diagnose(scene, peer)?.kind === "alone";
-  return isAlone(id) || isAlone(state.leader) ? NO_QUORUM : "";
+  return state.role === "looking" || isAlone(id) || isAlone(state.leader) ? NO_QUORUM : "";
 }
 
 const RESTART = "Restart it, or check its machine and network.";

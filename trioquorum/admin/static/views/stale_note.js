@@ -17,8 +17,12 @@ export function describeStalePeers(model, items) {
   if (model.recording) return "";
   const describe = (id) => {
     const staleness = model.stalenessNow(id);
+    if (staleness !== "paused" && model.link(id) !== "live") return `This page has no connection to peer ${id}, so its ${items} are not shown.`;
     if (staleness === NO_QUORUM) return `Peer ${id} has no quorum, so what it reports about its ${items} may be outdated.`;
     return staleness && `Peer ${id} is ${staleness}, so its ${items} are not shown.`;
   };
-  return model.ids().map(describe).filter(Boolean).join(" ");
+  // A standalone server has no members, and a member that was removed is expected to stop.
+  const isMember = (id) => !model.members.length || model.members.some((member) => member.id === id);
+  const ids = model.ids().filter((id) => isMember(id) || !model.isUnresponsiveNow(id));
+  return ids.map(describe).filter(Boolean).join(" ");
 }
