@@ -187,7 +187,8 @@ def _resize(cluster, manifest, scratch):
     file.parent.mkdir(parents=True)
     cluster.add_volumes(2)
     pods = [f"zookeeper-{number}" for number in range(REPLICAS)]
-    services = {pod: (cluster.get("service", pod, manifest.scope)["spec"]["clusterIP"], 2181) for pod in pods}
+    hosts = {pod: cluster.get("service", pod, manifest.scope)["spec"]["clusterIP"] for pod in pods}
+    services = {f"service-{pod}": (host, manifest.client_port) for pod, host in hosts.items()}
     status = ("exec", manifest.scope, pods[0], "--", "trioquorum", "status", "--strict")
     with Workload(services) as workload:
         for size, text in ((5, grown), (3, manifest.text)):
