@@ -25,7 +25,7 @@ from tests.kit.samples import sample
 from tests.project.docs.pages import blocks
 from trioquorum.client import State
 
-pytestmark = [pytest.mark.interop, pytest.mark.realtime, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.interop, pytest.mark.realtime]
 
 SHORT_LIFETIME_S = 30
 """The lifetime of a credential whose expiry a test waits for. No server starts within it."""

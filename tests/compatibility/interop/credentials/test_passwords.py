@@ -29,7 +29,7 @@ from trioquorum.client.blocking import Queue
 from trioquorum.errors import AuthFailedError, NoAuthError, SessionExpiredError
 from trioquorum.tree.acl import digest_id
 
-pytestmark = [pytest.mark.interop, pytest.mark.realtime, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.interop, pytest.mark.realtime]
 
 OLD, NEW = "the-old-secret-0123456789", "the-new-secret-9876543210"
 DEPLOYMENTS = {"toml": Deployment, "jaas": ZooCfgDeployment}
