@@ -32,9 +32,9 @@ def leaf(issuer, *, begins=-100, ends=365, address="127.0.0.1", purpose=None):
     return _issue("leaf", issuer, begins, ends, extensions)
 
 
-def crl(issuer, *revoked, ends=7):
-    """Return a revocation list with a lifetime of one week."""
-    builder = x509.CertificateRevocationListBuilder(issuer.certificate.subject, _time(ends - 7), _time(ends))
+def crl(issuer, *revoked, ends=7, lifetime=7):
+    """Return a revocation list that was issued ``lifetime`` days before it expires."""
+    builder = x509.CertificateRevocationListBuilder(issuer.certificate.subject, _time(ends - lifetime), _time(ends))
     builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key()), False)
     for each in revoked:
         entry = x509.RevokedCertificateBuilder(each.certificate.serial_number, _time(-1))

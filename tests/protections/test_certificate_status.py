@@ -45,6 +45,14 @@ def test_rolling_restart_repairs_one_server_at_a_time(tmp_path, monkeypatch):
                     assert strict_status(ensemble)[0] == 3
 
 
+def test_status_names_the_file_without_a_quorum(tmp_path):
+    files = write_files(tmp_path, [leaf(ROOT)], [ROOT, crl(ROOT, ends=-1)])
+    with Ensemble(tmp_path, extra=table("peer_tls", files, "crl = true"), tick_time_ms=2000) as ensemble:
+        ensemble.start(1)
+        wait_until("the server responds", lambda: "not serving" in strict_status(ensemble)[1])
+        assert f"{files['trust_file']}: the revocation list of CN=root expired" in strict_status(ensemble)[1]
+
+
 @pytest.mark.nightly
 def test_expired_list_between_peers_fails_status_until_it_is_renewed(tmp_path):
     own = [leaf(ROOT)]

@@ -21,7 +21,7 @@ from trioquorum.server.tls.contexts import Certificates, client_context, server_
 from trioquorum.server.tls.handshake import describe_tls_error
 from trioquorum.server.tls.monitor import CertificateMonitor
 from trioquorum.transport import Address, Transports
-from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Issuer
 
 pytestmark = pytest.mark.realtime
 
@@ -38,16 +38,17 @@ TABLES = {"tls": TlsSettings, "peer_tls": PeerTlsSettings}
 class Server:
     """The TLS part of a server, with a wall clock that ``poll`` can advance."""
 
-    def __init__(self, **tables):
-        peer = PeerSpec(id=1, quorum=Address("tcp", "127.0.0.1", 1), election=Address("tcp", "127.0.0.1", 2))
-        port = Address("tls", "127.0.0.1", 3)
+    def __init__(self, client_scheme="tls", peer_scheme="tcp", admin=None, **tables):
+        quorum, election = (Address(peer_scheme, "127.0.0.1", port) for port in (1, 2))
+        peer = PeerSpec(id=1, quorum=quorum, election=election, admin=admin)
+        port = Address(client_scheme, "127.0.0.1", 3)
         self.config = config = ServerConfig(
             my_id=1, peers=(peer,), client_addresses=(port,), data_dir=Path(), data_log_dir=Path(), **tables
         )
         self.events, self._ahead_ms = [], 0
         events = Events(self.events.append)
         _, peers = with_credentials(Transports(), config.peer_tls, config.links, events)
-        clients = config.tls and Certificates(config.tls, events)
+        self.clients = clients = config.tls and Certificates(config.tls, events)
         self.monitor = CertificateMonitor(config, clients, peers, events, lambda: wall_clock_ms() + self._ahead_ms)
         self.report = self.monitor.report
 
@@ -72,9 +73,10 @@ async def start(**tables):
     return server
 
 
-def handshake_error(settings):
+def handshake_error(settings, client=None):
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = client_context(settings).wrap_bio(down, up), server_context(settings).wrap_bio(up, down, server_side=True)
+    outbound = client_context(client or settings)
+    ends = outbound.wrap_bio(down, up), server_context(settings).wrap_bio(up, down, server_side=True)
     try:
         for end in ends * 3:
             with suppress(ssl.SSLWantReadError):
@@ -276,6 +278,76 @@ async def test_without_reloading_the_loaded_certificate_counts(tmp_path, table, 
     assert (server.report.warnings, server.report.failures) == ([text], {})
     await server.poll(day=366)
     assert ["certificate expired" in each for each in server.report.failures] == [True]
+
+
+@pytest.mark.parametrize("table", TABLES)
+async def test_fallback_to_an_older_revocation_list_is_announced_and_stays_a_warning(tmp_path, table):
+    files = write_files(tmp_path, [OWN], [ROOT, crl(ROOT, ends=20, lifetime=30), crl(ROOT)])
+    server = await start(**{table: TABLES[table](**files, crl=True)})
+    await server.assert_quiet()
+    for day, expected in (6, "expires on"), (8, "later revocations are ignored"):
+        await server.poll(day)
+        (text,) = server.report.warnings
+        assert (expected in text, "; replace" in text, server.report.failures) == (True, True, {})
+    await server.poll(day=21)
+    assert len(server.report.failures) == 1
+
+
+@pytest.mark.parametrize("entry", ["CA", "list"])
+@pytest.mark.parametrize(("disconnect_day", "warnings"), [(1.9, 0), (2.1, 1)])
+async def test_client_ca_in_use_at_its_expiry_warns_until_the_trust_file_changes(
+    tmp_path, entry, disconnect_day, warnings
+):
+    second = ca("second", ends=2 if entry == "CA" else 100)
+    trusted = [ROOT, crl(ROOT), second, crl(second, ends=2)]
+    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], trusted), crl=entry == "list"))
+    disconnect = server.clients.track_client(Issuer("CN=second", b""))
+    await server.poll(disconnect_day)
+    disconnect()
+    await server.poll(disconnect_day)
+    write_files(tmp_path, [leaf(ROOT)], trusted)
+    await server.poll(day=3)
+    assert (len(server.report.warnings), server.report.failures) == (warnings, {})
+    write_files(tmp_path, [OWN], [each for each in trusted if each is not second])
+    await server.poll(day=3)
+    assert server.report.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("table", "ports", "is_used"),
+    [
+        ("tls", {"client_scheme": "tcp"}, False),
+        ("tls", {"client_scheme": "tcp", "admin": "http://127.0.0.1:4"}, False),
+        ("tls", {"client_scheme": "tcp", "admin": "https://127.0.0.1:4"}, True),
+        ("peer_tls", {"peer_scheme": "ws"}, False),
+        ("peer_tls", {"peer_scheme": "wss"}, True),
+        ("links", {"peer_scheme": "tcp"}, False),
+        ("links", {"peer_scheme": "wss"}, True),
+        ("links", {"client_scheme": "wss"}, True),
+    ],
+)
+async def test_expired_certificate_is_a_failure_only_if_a_port_uses_it(tmp_path, table, ports, is_used):
+    files = write_files(tmp_path, [leaf(ROOT, ends=-1)], [ROOT])
+    settings = TABLES[table](**files) if table in TABLES else link_settings(None, "", tmp_path / "key", None, None)
+    server = await start(**ports, **{table: settings})
+    assert (len(server.report.failures), len(server.report.warnings)) == ((1, 0) if is_used else (0, 1))
+
+
+async def test_expired_intermediate_ca_at_startup_is_a_warning_because_clients_may_have_its_renewal(tmp_path):
+    settings = TlsSettings(**write_files(tmp_path, [NESTED, EXPIRED_MIDDLE], [ROOT]))
+    client = TlsSettings(**write_files(tmp_path / "client", [OWN], [ROOT, MIDDLE]))
+    assert handshake_error(settings, client) is None
+    server = await start(tls=settings)
+    assert (len(server.report.warnings), server.report.failures) == (1, {})
+
+
+async def test_work_is_linear_in_the_number_of_revocation_lists(tmp_path, monkeypatch):
+    cas = [ROOT, *(ca(f"number {i}") for i in range(100))]
+    calls, matches = itertools.count(1), Issuer.matches
+    monkeypatch.setattr(Issuer, "matches", lambda *issuers: next(calls) and matches(*issuers))
+    files = write_files(tmp_path, [OWN], [*cas, *map(crl, cas)])
+    assert await Server(tls=TlsSettings(**files, crl=True)).check() == []
+    assert next(calls) < 10 * len(cas)
 
 
 async def test_file_that_cannot_be_reloaded_is_a_warning(tmp_path):

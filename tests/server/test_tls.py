@@ -170,7 +170,7 @@ async def test_expired_crl_is_logged(ca: Authority) -> None:
     ca.file.write_bytes(ca.file.read_bytes() + ca.revocations(days=-1))
     async with serving(settings(ca, crl=True)) as server:
         reason = await server.is_refused(ca.client(ca.issue("good.pem")))
-        assert "CRL has expired; append a newer one to this server's trust file" in reason
+        assert "CRL has expired; replace it in this server's trust file" in reason
         assert [reason] == [event.reason for event in server.seen if isinstance(event, ClientsRefused)]
 
 

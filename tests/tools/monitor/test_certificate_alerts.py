@@ -26,7 +26,8 @@ pytestmark = [
 async def assert_alerts(directory, chain, trusted, alerts_by_day, **options):
     """Assert that exactly the given alerts fire on each day, counted from now, if no file is renewed."""
     now, tests = wall_clock_ms() // 1000, []
-    async with server(directory, tls=TlsSettings(**write_files(directory, chain, trusted), **options)) as (_, ask):
+    tls = TlsSettings(**write_files(directory, chain, trusted), port_unification=True, **options)
+    async with server(directory, tls=tls) as (_, ask):
         samples = re.findall(r"(?m)^(trioquorum_(?:certificate|trust)_.*) (\d+)$", (await ask("/metrics")).decode())
     for day, alerts in alerts_by_day.items():
         origin = int(now + day * DAY_S)  # promtool's clock starts at 0.

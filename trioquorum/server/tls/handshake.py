@@ -96,7 +96,7 @@ _UNTRUSTED_HINT: Final = "; if it is one of yours, add it or its CA to the trust
 _HINTS: Final = {
     9: "; renew it there, or synchronize the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "; renew it there, or its CA if that has expired",  # X509_V_ERR_CERT_HAS_EXPIRED
-    12: "; append a newer one to this server's trust file",  # X509_V_ERR_CRL_HAS_EXPIRED
+    12: "; replace it in this server's trust file",  # X509_V_ERR_CRL_HAS_EXPIRED
     18: _UNTRUSTED_HINT,  # X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT
     19: _UNTRUSTED_HINT,  # X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN
     20: _UNTRUSTED_HINT,  # X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY
