@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.compatibility.interop.containers import images
 from tests.compatibility.interop.containers.cluster import Cluster
-from tests.compatibility.interop.containers.commands import report, require, wait_for
+from tests.compatibility.interop.containers.commands import CampaignFailure, report, require, wait_for
 from tests.compatibility.interop.containers.workload import PARENT, UNAVAILABLE, Workload
 from tests.project.docs.pages import ROOT, blocks
 
@@ -167,14 +167,19 @@ def _run_commands(cluster, manifest):
     """Follow the manual: find the leader, and run ``history``, ``explain`` and ``handover`` in its pod."""
 
     def find_leader():
-        status = cluster.run_script(_read_script("trioquorum status"), manifest.scope, cwd=ROOT)
-        return re.search(r"(zookeeper-\d)\S* .* leader", status)[1]
+        """Return the leader's pod, or None during a leader change, or while DNS has that pod's former address."""
+        with suppress(CampaignFailure):
+            status = cluster.run_script(_read_script("trioquorum status"), manifest.scope, cwd=ROOT)
+            report(status)
+            if found := re.search(r"(?m)^(\d) .* leader ", status):
+                return f"zookeeper-{int(found[1]) - 1}"
+        return None
 
-    leader = find_leader()
+    leader = wait_for("status to show the leader", find_leader)
     script = f"leader={leader}\n{_read_script('explain').strip()} || test $? = 3\n{_read_script('handover')}"
     output = cluster.run_script(script, manifest.scope, cwd=ROOT)
     require(PARENT in output and "was elected" in output, f"history or explain showed nothing: {output}")
-    require(find_leader() != leader, f"{leader} still leads after the handover: {output}")
+    wait_for("another leader after the handover", lambda: find_leader() not in (None, leader))
     report("zookeeper: status, history, explain and handover work in a pod")
 
 
