@@ -82,7 +82,7 @@ def test_calls_follow_the_credentials_in_order(backend, monkeypatch, slots, expi
             await client.add_auth("digest", b"user:password")
             await wait_disconnected(client)
             for number in range(len(PATHS)):
-                await (server.resuming.wait() if number >= waiting else anyio.sleep(0))
+                await (server.resuming.wait() if number >= waiting else anyio.lowlevel.checkpoint())
                 tasks.start_soon(delete_next)
 
     play(backend, serve, use)
