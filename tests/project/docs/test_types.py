@@ -52,7 +52,6 @@ def save_examples(directory):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_examples_pass_mypy(tmp_path):
     save_examples(tmp_path)
     (tmp_path / "wrong.py").write_text(WRONG)
