@@ -1,6 +1,7 @@
 """Real ensembles for tests with real clients."""
 
 import gc
+import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,8 +31,17 @@ def fresh(tmp_path: Path) -> Iterator[Ensemble]:
 @pytest.fixture(scope="module", autouse=True)
 def _sockets_of_clients() -> Iterator[None]:
     """Collect the clients' leaked sockets now, so that their warnings do not fail an unrelated test."""
+    logger = logging.getLogger("kazoo.client")
+    logger.addFilter(_format_message)
     yield
+    logger.removeFilter(_format_message)
     gc.collect()
+
+
+def _format_message(record: logging.LogRecord) -> bool:
+    """Replace a record's arguments with text. pytest keeps the record, and a logged exception would keep its socket."""
+    record.msg, record.args = record.getMessage(), ()
+    return True
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
