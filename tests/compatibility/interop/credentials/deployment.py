@@ -1,6 +1,7 @@
 """Three servers with default timeouts, their clients, and the operator's actions that the procedures share."""
 
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -16,8 +17,10 @@ from tests.compatibility.interop.credentials.clients import (
 from tests.kit.command_line import run
 from tests.kit.launcher import (
     HOST,
+    REPOSITORY,
     Server,
     ServerGroup,
+    checkout_variables,
     peer_table,
     port_tables,
     serve_command,
@@ -39,8 +42,8 @@ def install(path, *parts):
 class Deployment(ServerGroup[Server]):
     """Servers that each have their own directory and ``peers.toml``.
 
-    A server gets the current ``settings`` and ``options`` when it starts. The keys of ``settings`` are dotted, and
-    ``$HOME`` in a value stands for the server's directory.
+    A server gets the current ``settings``, ``options`` and ``source`` when it starts. The keys of ``settings`` are
+    dotted, and ``$HOME`` in a value stands for the server's directory. ``source`` is a directory with the packages.
     """
 
     config_name = "peers.toml"
@@ -54,6 +57,7 @@ class Deployment(ServerGroup[Server]):
         super().__init__({i: Server(self.homes[i] / "log", ports[i]) for i in IDS})
         self.settings = {}
         self.options = []
+        self.source = REPOSITORY
         self.scheme = "tcp"
         self.has_tls = False
         self.writers = []
@@ -89,7 +93,10 @@ class Deployment(ServerGroup[Server]):
             )
         config = install(home / self.config_name, text.replace("$HOME", str(home)).encode())
         own = ("--id", i, "--peers", config, "--data-dir", home / "data")
-        self.servers[i].launch(serve_command(*own, "--log-json", *self.options))
+        self._run(i, serve_command(*own, "--log-json", *self.options))
+
+    def _run(self, i, command):
+        self.servers[i].launch(command, os.environ | checkout_variables(self.source), cwd=self.source)
 
     def start(self, login):
         """Start the servers, and then our client and kazoo with ``login``. Return the two writers."""
@@ -213,7 +220,7 @@ class ZooCfgDeployment(Deployment):
             ]
         config.unlink(missing_ok=True)
         write_zoo_cfg(config, home / "data", lines, i)
-        self.servers[i].launch(serve_command("--config", config, "--log-json"))
+        self._run(i, serve_command("--config", config, "--log-json"))
 
 
 WORKER = """
@@ -241,7 +248,7 @@ class EmbeddedDeployment(Deployment):
     def launch(self, i):
         arguments = {"me": self.addresses[i - 1], "members": self.addresses, "data_dir": str(self.homes[i] / "data")}
         arguments |= {"session_timeout_ms": SESSION_TIMEOUT_MS, **self.settings}
-        self.servers[i].launch([sys.executable, "-c", WORKER, json.dumps(arguments)])
+        self._run(i, [sys.executable, "-c", WORKER, json.dumps(arguments)])
 
     def reload(self, i):
         """Start a new worker before its predecessor stops, as gunicorn does on SIGHUP."""
