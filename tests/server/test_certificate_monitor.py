@@ -197,6 +197,22 @@ async def test_certificate_for_clients_may_come_from_any_ca(tmp_path, chain):
     await server.assert_quiet()
 
 
+@pytest.mark.parametrize("has_old_root", [False, True])
+@pytest.mark.parametrize("trusted", ["neither", "new", "old", "both"])
+@pytest.mark.parametrize("expired", ["issuing CA", "cross-signed root"])
+async def test_higher_ca_is_a_failure_only_if_a_trust_file_needs_it(tmp_path, expired, trusted, has_old_root):
+    roots = {"neither": [ca("clients")], "new": [ROOT], "old": [OTHER], "both": [OTHER, ROOT]}[trusted]
+    issuing = ca("middle", ROOT, ends=30 if expired == "issuing CA" else 900)
+    cross_signed = ca("root", OTHER, renews=ROOT, ends=30 if expired == "cross-signed root" else 900)
+    chain = [leaf(issuing), issuing, cross_signed, *([OTHER] if has_old_root else [])]
+    server = await start(tls=TlsSettings(**write_files(tmp_path, chain, roots)))
+    await server.assert_quiet()
+    await server.poll(day=31)
+    is_failure = expired == "issuing CA" or trusted == "old"
+    assert bool(server.report.failures) == is_failure
+    assert bool(server.report.warnings) == (not is_failure and trusted == "neither" and has_old_root)
+
+
 async def test_renewal_that_drops_the_intermediate_ca_for_clients_warns(tmp_path):
     server = await start(tls=TlsSettings(**write_files(tmp_path, [NESTED, MIDDLE], []), client_auth="none"))
     write_files(tmp_path, [NESTED], [])
