@@ -219,3 +219,12 @@ def test_write_of_an_untracked_session_is_not_recorded() -> None:
     tracker.record_write(1, 7)
     tracker.add(1, 4000, 0)
     assert tracker.last_write(1) == 0
+
+
+def test_owners_are_compared_by_value():
+    """The compiled build passes a large server id as a new object each time."""
+    tracker = SessionTracker(2000)
+    tracker.add(1, 4000, 0)
+    tracker.set_owner(1, int("1000"))
+    assert tracker.claim(1, int("1000"))
+    assert not tracker.claim(1, 1001)
