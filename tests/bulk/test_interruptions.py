@@ -24,7 +24,9 @@ from trioquorum.wire.records import WRITES
 
 pytestmark = pytest.mark.realtime
 
-UNTIL_INTERRUPTED = {"follow", "watch"}
+NOT_BULK = {"follow", "watch", "lock"}
+"""These run until they are interrupted, or run another program. ``tests/tools/lock`` interrupts ``lock``."""
+
 ALWAYS = {"go", "recursive"}
 VARIED = {"overwrite"}
 """The flags that make a command write: those that are always set, and those that are tried both ways."""
@@ -42,7 +44,7 @@ LARGEST = REQUEST_BYTES - 20 - len("/t1000/app/large")
 def cases():
     for name, command in typer.main.get_command(app).commands.items():
         parameters = {each.name: each for each in command.params}
-        if "ensemble" in parameters and {"path", "source"} & parameters.keys() and name not in UNTIL_INTERRUPTED:
+        if "ensemble" in parameters and {"path", "source"} & parameters.keys() and name not in NOT_BULK:
             varied = sorted(VARIED & parameters.keys())
             for flags in (each for size in range(len(varied) + 1) for each in combinations(varied, size)):
                 yield pytest.param(Command(name, parameters, flags), id="-".join((name, *flags)))
