@@ -30,7 +30,7 @@ from trioquorum.events import (
     VotersUnreached,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.election.driver import PROBE_INTERVAL_TICKS, ElectionDriver
+from trioquorum.peer.election.link_monitor import PROBE_INTERVAL_TICKS, LinkMonitor
 from trioquorum.peer.leadership import Leadership
 from trioquorum.peer.learner.history_transfer import CONNECT_TIMEOUT_S
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
@@ -165,13 +165,13 @@ async def test_cut_link_is_reported_until_healed(autojump_clock: MockClock) -> N
 def all_stats(monkeypatch):
     """The statistics of every peer that starts during the test."""
     found = []
-    watch_links = ElectionDriver.watch_links
+    watch_links = LinkMonitor.run
 
     async def record_stats(self, stats, tick_s):
         found.append(stats)
         await watch_links(self, stats, tick_s)
 
-    monkeypatch.setattr(ElectionDriver, "watch_links", record_stats)
+    monkeypatch.setattr(LinkMonitor, "run", record_stats)
     return found
 
 
