@@ -129,6 +129,7 @@ REFUSAL = {"refusals": [{"action": "follow", "reason": "its history differs", "r
         ({1: LOOKING}, [[1], [2, 3]], "degraded: peer 1 is cut off"),
         ({1: LOOKING}, [], "degraded: peer 1 has not joined the leader"),
         ({1: {"paused": True}}, [], "degraded: .* Resume peer 1"),
+        ({1: LOOKING, 2: {"paused": True}, 3: CRASHED}, [], r"down: .* Resume peer 2\. Start peer 3, or check its"),
         ({3: {"pending_flush_ms": 9000}}, [], "degraded: peer 3 has a disk .* Check the disk .*handover"),
         ({1: LOOKING | REFUSAL}, [], "degraded: peer 1 refuses to follow: its history differs. .*run `this`"),
         ({1: LOOKING | REFUSAL, 2: LOOKING, 3: DEAD}, [], "down: there is no leader, and peer 1 refuses .*run `this`"),
@@ -151,6 +152,16 @@ def test_no_view_reports_an_outage_if_only_the_browser_is_cut_off(modules, how):
         assert health.startswith("unknown" if "3" in hidden and how != "never reached" else "healthy"), hidden
         assert re.match(rf"peer 3 leads .* cannot reach peers? {', '.join(hidden)}$", headline)
         assert kinds == ["unseen" if peer in hidden else None for peer in "123"]
+
+
+@pytest.mark.parametrize("peer", [1, 3])
+@pytest.mark.parametrize("groups", [[], [[1], [2], [3]]])
+def test_diagnosis_with_a_start_time_is_in_the_present_perfect(modules, peer, groups):
+    script = VIEWS.replace("?.kind", "?.known")
+    for change in ({"paused": True}, {"serving": False}, LOOKING, CRASHED, CRASHED | {"role": "stopped"}):
+        _, _, phrases = modules.evaluate(script, [{str(peer): change}, {"groups": groups}])
+        assert phrases[peer - 1]
+        assert all(re.search("has (been|had) ", phrase) for phrase in phrases if phrase), phrases
 
 
 def test_a_leader_that_was_lost_before_the_page_opened_is_named(modules):

@@ -91,7 +91,7 @@ def test_partitioned_leader_is_not_shown_as_leader(modules: Page) -> None:
     leader, _, _, matter = run(modules, MATTERS, MEMBERS, states, [[1, 2], [3]])
     assert leader is None
     assert (matter["kind"], matter["since_ms"]) == ("alone", 4000)
-    assert "still claims to lead epoch 1, but no peer follows" in matter["known"]
+    assert "still claims to lead epoch 1, but has had no quorum" in matter["known"]
     assert "needs 2 of 3 votes and waits for peers 1, 2" in matter["awaited"]
 
 

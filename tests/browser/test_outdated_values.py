@@ -138,7 +138,29 @@ def test_phone_has_words_on_buttons_and_shows_every_client_column(each_browser, 
         assert tab.evaluate("document.querySelector('.clients').getBoundingClientRect().right") <= width
 
 
-CHARTS = """async ({ peers, value, fault, skew_ms, past }) => {
+CUT_PLACEHOLDERS = """[...document.querySelectorAll("input[placeholder]")].filter((input) => {
+    input.value = input.placeholder;
+    const overflows = input.scrollWidth > input.clientWidth;
+    input.value = "";
+    return overflows;
+}).map((input) => input.placeholder)"""
+
+
+@pytest.mark.parametrize("each_browser", sample(BROWSERS, long=["chromium"]), indirect=True, scope="module")
+def test_placeholders_and_peer_names_fit_on_a_desktop(each_browser, running):
+    tab = each_browser
+    open_healthy(tab, running)
+    with Client(running.hosts) as client:
+        path = client.create("/" + "wide" * 30, b"", ephemeral=True)
+        for view in ("events", "tasks", "tree", "clients"):
+            tab.click(f"#tab-{view}")
+            tab.wait_for_text(f".view-{view}")
+            assert tab.evaluate(CUT_PLACEHOLDERS) == []
+        tab.wait_for_text(".clients td", lambda text: path in text)
+        assert tab.evaluate("document.querySelector('.clients .who').getClientRects().length") == 1
+
+
+CHARTS = """async ({ peers, value, fault, skew_ms, past, samples }) => {
     const { Model } = await import("/model/model.js");
     const { mount } = await import("/views/charts.js");
     const model = new Model();
@@ -152,8 +174,12 @@ CHARTS = """async ({ peers, value, fault, skew_ms, past }) => {
         model.linkIs(id, "live");
         report({ event: "state_changed", new: id === 1 ? "leading" : "following" }, 50_000);
         report({ event: "established", leader: 1, epoch: 1, zxid: 0 }, 49_000);
-        model.take(id, { frame: "sample", wall_ms: now_ms - skew_ms, period_ms: 1000, txns: value });
+        for (const { age_ms, ...sample } of samples ?? [{ age_ms: skew_ms, period_ms: 1000, txns: value }]) {
+            model.take(id, { frame: "sample", wall_ms: now_ms - age_ms, ...sample });
+        }
     }
+    if (fault === "kill" || fault === "remove") model.linkIs(1, "lost");
+    if (fault === "remove") model.members.shift();
     const root = document.body.appendChild(document.createElement("div"));
     const view = mount(root, { model });
     const canvas = root.querySelector("canvas");
@@ -174,7 +200,8 @@ CHARTS = """async ({ peers, value, fault, skew_ms, past }) => {
     if (fault === "cut") model.take(1, { frame: "event", seq: -1, wall_ms: now_ms, fact: stepDown });
     if (past) model.scrub(now_ms);
     dispatchEvent(new Event("resize"));
-    return { ...drawn, readout: root.querySelector(".readout").textContent };
+    const readouts = [...root.querySelectorAll(".readout")].map((it) => it.textContent.trim());
+    return { ...drawn, readout: readouts[0], readouts };
 }"""
 
 
@@ -193,6 +220,39 @@ def test_chart_has_whole_counts_a_time_axis_and_labels_beside_the_data(modules, 
     assert len(baselines) == peers
     assert all(lower - upper > 10 for upper, lower in pairwise([0, *baselines]))
     assert baselines[-1] <= 118
+
+
+@pytest.mark.parametrize(
+    ("rate", "period_ms"), sample(product((1, 3, 10), (250, 270, 500)), long=[(1, 270), (10, 250)])
+)
+def test_chart_shows_a_steady_rate_at_every_phase(modules, rate, period_ms):
+    totals = [rate * period_ms * number // 1000 for number in range(20)]
+    counts = [after - before for before, after in pairwise(totals)]
+    for end in range(12, 20):
+        samples = [{"age_ms": (end - at) * period_ms, "period_ms": period_ms, "txns": counts[at]} for at in range(end)]
+        assert draw_chart(modules, peers=1, samples=samples)["readout"] == f"peer 1: {rate}"
+
+
+@pytest.mark.parametrize("change", [{}, {"role": "following"}, {"epoch": 2}, {"age_ms": 0}])
+def test_timings_cover_the_recent_samples_of_one_role_and_epoch(modules, change):
+    def build_sample(age_ms, count, duration_ms):
+        timings = dict.fromkeys(("commit_ms_p50", "commit_ms_p99", "fsync_ms", "loop_lag_ms"), duration_ms)
+        counts = {"txns": count, "fsyncs": count}
+        return {"age_ms": age_ms, "period_ms": 250, "role": "leading", "epoch": 1} | counts | timings
+
+    samples = [build_sample(2500, 1, 6), build_sample(2250, 3, 2), build_sample(2000, 0, None) | change]
+    rate, latency, flush, *_, lag = draw_chart(modules, peers=1, samples=samples)["readouts"]
+    if change:
+        assert (rate, latency, flush, lag) == ("peer 1: 0", "", "", "")
+    else:
+        assert (latency, flush, lag) == ("peer 1: 3.00 / 6.00", "peer 1: 3.00", "peer 1: 6.0")
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"), [("pause", "peer 1: paused"), ("kill", "peer 1: unreachable"), ("remove", "")]
+)
+def test_readouts_name_a_failed_member_without_samples_in_the_time_range(modules, fault, expected):
+    assert set(draw_chart(modules, fault=fault, skew_ms=90_000)["readouts"]) == {expected}
 
 
 @pytest.mark.parametrize("fault", ["pause", "cut"])
@@ -216,7 +276,7 @@ def test_status_omits_what_a_paused_peer_last_reported(modules):
     }"""
     status, headline = modules.evaluate(script)
     assert re.findall(r"peer (\d) refuses", status) == ["2"]
-    assert headline == "no leader; 1 of 2 peers are in an election"
+    assert headline == "no leader; 1 of 2 peers is in an election"
 
 
 NOTE = """async (situation) => {

@@ -19,7 +19,7 @@ const HANGING_FLUSH_MS = 2000; // the same threshold as in `trioquorum status`
 
 /** @typedef {{kind: string, known: string, since_ms: number, awaited: string}} Diagnosis
  * `kind`: gone (unresponsive), alone (a leader without a quorum, or a peer without a leader), waits (recovering),
- * connecting (no response is due yet), unseen (only this page cannot reach it) */
+ * connecting (no response is due yet), unseen (only this page cannot reach it). `known` must read well before "since 12:00". */
 
 export const isResponsive = (state) => state.alive && !state.paused && !state.silent;
 export const isKnownDown = (state) => state.paused || state.crashed || state.role === "stopped";
@@ -64,14 +64,14 @@ export function leaderOf(scene) {
 export function diagnose(scene, id) {
   const state = scene.states.get(id);
   if (scene.connecting?.includes(id)) return { kind: "connecting", known: "is being contacted", since_ms: 0, awaited: "" };
-  if (state.paused) return gone("is paused: it does not respond, but its connections stay open", state.paused_ms, "Resume it.");
+  if (state.paused) return gone("has been paused", state.paused_ms, "It does not respond, but its connections stay open. Resume it.");
   if (isUnseen(scene, id)) return { kind: "unseen", known: "cannot be reached from this page", since_ms: 0, awaited: "No other peer reports it as down." };
   const loss = !state.alive && state.role === "unknown" && scene.losses?.get(id);
   if (loss && ![...scene.states.values()].some(({ election, quorum }) => election.has(id) || quorum.has(id))) {
     return gone(`${loss.led ? "led" : "was connected"} until ${timeText(loss.ms)}, when the others lost it`, 0, RESTART);
   }
   if (!state.alive && state.role === "unknown") return gone("has not responded yet", 0, "Check that it runs, and that this machine reaches its admin port.");
-  if (!state.alive) return gone(state.role === "stopped" ? "has stopped" : "has been unreachable", state.since_ms, RESTART);
+  if (!state.alive) return gone(state.role === "stopped" ? "has been stopped" : "has been unreachable", state.since_ms, RESTART);
   if (state.silent) return gone("keeps its connection open but has been silent", state.received_ms, UNFREEZE);
   if (scene.connecting?.length) return null; // Its quorum or its leader may be among the peers that are still to respond.
   if (state.role === "leading") return ofLeader(scene, state);
@@ -106,12 +106,12 @@ function ofLeader(scene, state) {
   const missing = voters(scene.members).filter((id) => !with_it.includes(id));
   const needs = `It needs ${quorumText(scene.members)} and waits for ${peersText(missing, "or")}`;
   if (!state.serving) {
-    const known = "was elected and is synchronizing a quorum";
+    const known = "was elected and has been synchronizing a quorum";
     return { kind: "waits", known, since_ms: state.since_ms, awaited: enough ? "Its epoch begins in a moment." : `${needs}.` };
   }
   return {
     kind: "alone",
-    known: `still claims to lead epoch ${state.epoch}, but ${with_it.length > 1 ? `only ${peersText(with_it.slice(1))} follow` : "no peer follows"}`,
+    known: `still claims to lead epoch ${state.epoch}, but has had no quorum`,
     since_ms: lostAt(scene, state, missing),
     awaited: diskHangs(state)
       ? "It cannot change its role until its disk responds."
@@ -140,7 +140,7 @@ function lostAt({ members, states, groups, parted_ms }, leader, missing) {
 function ofLooking(scene, state) {
   const { members, states, groups } = scene;
   const reached = [...states.keys()].filter((id) => isUnseen(scene, id) || (isResponsive(states.get(id)) && !arePartitioned(groups, state.id, id)));
-  const known = "looks for a leader";
+  const known = "has been looking for a leader";
   if (members.length && !isQuorum(members, reached)) {
     const missing = voters(members).filter((id) => !reached.includes(id));
     const awaited = `No leader is possible here: that needs ${quorumText(members)}, and ${peersText(missing)} cannot be reached.`;
@@ -158,11 +158,11 @@ function ofLearner({ states, groups, parted_ms }, state) {
   const leader = states.get(state.leader);
   if (leader && arePartitioned(groups, state.id, leader.id)) {
     const awaited = "It starts an election when the heartbeats time out.";
-    return { kind: "alone", known: `is cut off from its leader, peer ${leader.id}`, since_ms: parted_ms, awaited };
+    return { kind: "alone", known: `has been cut off from its leader (peer ${leader.id})`, since_ms: parted_ms, awaited };
   }
   if (state.serving) return null;
   const from = state.leader > 0 ? ` with peer ${state.leader}` : "";
-  return { kind: "waits", known: `is synchronizing${from}`, since_ms: state.since_ms, awaited: "It serves once it has caught up." };
+  return { kind: "waits", known: `has been synchronizing${from}`, since_ms: state.since_ms, awaited: "It serves once it has caught up." };
 }
 
 const isHealthy = (state) => isResponsive(state) && !state.standstill_ms && !diskHangs(state);

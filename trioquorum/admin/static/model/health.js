@@ -44,7 +44,7 @@ export function headlineOf(scene) {
   const serving = states.filter((state) => state.serving && !diagnose(scene, state.id)).length;
   const unseen = ids.filter((id) => isUnseen(scene, id));
   const others = unseen.length ? `, and this page cannot reach ${peersText(unseen)}` : "";
-  if (leader) return `peer ${leader.id} leads epoch ${leader.epoch}; ${serving} of ${ids.length} peers serve${others}`;
+  if (leader) return `peer ${leader.id} leads epoch ${leader.epoch}; ${serving} of ${ids.length} peers ${serving === 1 ? "serves" : "serve"}${others}`;
   if (!states.some(isResponsive)) return "no peer is reachable";
   if (states.some((state) => state.role === "standalone")) return "one standalone server";
   if (healthOf(scene).level === "unknown") return "the leader is not known yet";
@@ -53,7 +53,7 @@ export function headlineOf(scene) {
   const chosen = states.find((state) => state.role === "leading" && !state.serving && isResponsive(state));
   if (chosen) return `peer ${chosen.id} is elected and is synchronizing a quorum`;
   const looking = states.filter((state) => isResponsive(state) && state.role === "looking").length;
-  return `no leader; ${looking} of ${ids.length} peers are in an election`;
+  return `no leader; ${looking} of ${ids.length} peers ${looking === 1 ? "is" : "are"} in an election`;
 }
 
 const idsOf = ({ members, states }) => (members.length ? members.map(({ id }) => id) : [...states.keys()]);
@@ -92,6 +92,7 @@ function withoutLeader(scene, ids, unseen) {
 function bringBack(states, ids) {
   const paused = ids.filter((id) => states.get(id).paused);
   if (paused.length === ids.length) return `Resume ${peersText(ids)}.`;
+  if (paused.length) return `${bringBack(states, paused)} ${bringBack(states, ids.filter((id) => !paused.includes(id)))}`;
   return `Start ${peersText(ids)}, or check ${ids.length === 1 ? "its machine" : "their machines"} and network.`;
 }
 

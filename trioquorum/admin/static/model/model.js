@@ -31,6 +31,11 @@ export class Model extends EventTarget {
     return [...new Set([...this.members.map((member) => member.id), ...this.#peers.keys()])].filter(Boolean).sort((a, b) => a - b);
   }
 
+  /** Whether a peer belongs to the ensemble. A standalone server does, although it has no member list. */
+  isMember(id) {
+    return !this.members.length || this.members.some((member) => member.id === id);
+  }
+
   get live() {
     return this.#shown_ms === null;
   }

@@ -12,7 +12,7 @@ const OWN = /^admin:/; // this page's session, and those of others like it
 
 /** The view; its address may name a session. */
 export function mount(root, { model, feeds }) {
-  const words = el("input", { type: "search", placeholder: "address, identity, session or path", "aria-label": "Find a client" });
+  const words = el("input", { type: "search", size: 33, placeholder: "address, identity, session or path", "aria-label": "Find a client" });
   const count = el("span", { class: "dim num", role: "status" });
   const note = new StaleNote();
   const rows = el("tbody");

@@ -13,7 +13,7 @@ export function mount(root, { model, toast }) {
   const peer = el("select", { "aria-label": "Peer" });
   const words = el("input", {
     type: "search",
-    placeholder: "words, like vote or learner",
+    placeholder: "filter by words",
     "aria-label": "Filter by words",
   });
   const only = el("input", { type: "checkbox", id: "only-warnings" });

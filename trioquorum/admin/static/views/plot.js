@@ -179,7 +179,7 @@ const hasValue = (point) => Number.isFinite(point?.value);
 /** A line's value at `at_ms` as text. If `at_ms` is null, its current value, or the reason why it has none. */
 function readoutText({ points, current, staleness }, at_ms, digits) {
   const point = at_ms === null ? current : points.findLast(({ ms }) => ms <= at_ms && at_ms - ms <= GAP_MS);
-  const remark = at_ms === null && points.some(hasValue) ? staleness : "";
+  const remark = at_ms === null ? staleness : "";
   if (!hasValue(point)) return remark;
   const text = [point.value, point.upper].filter(Number.isFinite).map((amount) => amount.toFixed(digits)).join(" / ");
   return remark ? `${text} (${remark})` : text;

@@ -21,8 +21,7 @@ export function describeStalePeers(model, items) {
     if (staleness === NO_QUORUM) return `Peer ${id} has no quorum, so what it reports about its ${items} may be outdated.`;
     return staleness && `Peer ${id} is ${staleness}, so its ${items} are not shown.`;
   };
-  // A standalone server has no members, and a member that was removed is expected to stop.
-  const isMember = (id) => !model.members.length || model.members.some((member) => member.id === id);
-  const ids = model.ids().filter((id) => isMember(id) || !model.isUnresponsiveNow(id));
+  // A member that was removed is expected to stop.
+  const ids = model.ids().filter((id) => model.isMember(id) || !model.isUnresponsiveNow(id));
   return ids.map(describe).filter(Boolean).join(" ");
 }

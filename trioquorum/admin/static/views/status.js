@@ -62,7 +62,7 @@ function news(scene, live) {
   return found;
 }
 
-/** A peer that has lost its leader gets no line: the leader's own line says that nobody follows it. */
+/** A peer that has lost its leader gets no line: the leader's own line says that it has no quorum. */
 const isImplied = ({ states }, id, { kind }) => kind === "alone" && ["following", "observing"].includes(states.get(id).role);
 
 const line = (name, kind, nodes) => ({ key: `${name} ${nodes.map((node) => node.textContent ?? node).join("")}`, kind, nodes });
