@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.jute import Buffer, Int, Long, Record
 from trioquorum.wire.records import Id
 
@@ -19,6 +20,14 @@ class QuorumPacket(msgspec.Struct, array_like=True, gc=False):
     zxid: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
     data: bytes | None = None
     auth: list[tuple[str, str]] | None = None
+
+
+class PacketWithoutChecksum(QuorumPacket, forbid_unknown_fields=True):
+    """A packet as versions up to 0.6 encode it, with no field after ``auth``."""
+
+
+class DamagedFrame(PeerProtocolError):
+    """A frame of packets fails its checksum or cannot be decoded: close the link, and warn."""
 
 
 class JutePacket(Record):

@@ -27,7 +27,7 @@ from typing import Final, Protocol
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, first_cause
-from trioquorum.events import LearnerLeft, LearnerSynced, LearnerSyncing
+from trioquorum.events import FrameDropped, LearnerLeft, LearnerSynced, LearnerSyncing
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.learner_master.history_sender import HistorySender
 from trioquorum.peer.learner_master.reconnects import ReconnectReporter
@@ -66,6 +66,7 @@ from trioquorum.wire.quorum import (
     encode_packets,
     frame_limit,
 )
+from trioquorum.wire.quorum_packet import DamagedFrame
 from trioquorum.wire.zxid import EPOCH_MAX, zxid_epoch
 from trioquorum.zab.learner_handshake import LearnerHandshake, check_learner_config, choose_initial_version
 from trioquorum.zab.sync_plan import (
@@ -129,7 +130,10 @@ class LearnerHandler:
             with self._scope:
                 await self._serve()
         except* (LinkClosed, PeerProtocolError) as group:
-            self._reason = str(first_cause(group))
+            damage = group.subgroup(DamagedFrame)
+            self._reason = str(first_cause(damage or group))
+            if damage is not None and self._identified:  # Otherwise ``_leave`` warns, with the address.
+                self._master.context.events.emit(FrameDropped(kind="quorum", peer=self.sid, reason=self._reason))
         finally:
             self._leave()
             await self._link.aclose()
