@@ -256,7 +256,7 @@ async def test_timed_out_lock_waits_leave_no_watch_while_the_holder_stays(autoju
 def test_test_server_deletes_ttl_znodes_promptly():
     with ZooKeeper(settings={"extended_types_enabled": True}) as zookeeper, blocking.Client(zookeeper.hosts) as client:
         client.create("/short-lived", ttl_ms=200)
-        assert blocking.Barrier(client, "/short-lived").wait(timeout=20)
+        assert blocking.Barrier(client, "/short-lived").wait(timeout=20), "too slow"
 
 
 @pytest.mark.parametrize("is_changed_first", [False, True])

@@ -33,7 +33,7 @@ class Driver:
         """Wait until ``accept`` is true for the value of a JavaScript expression, and return that value."""
         deadline = time.monotonic() + WITHIN_S
         while not accept(value := self.evaluate(expression)):
-            assert time.monotonic() < deadline, f"{expression} is still {value!r}"
+            assert time.monotonic() < deadline, f"too slow: {expression} is still {value!r}"
             time.sleep(POLL_S)
         return value
 

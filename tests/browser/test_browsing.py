@@ -210,7 +210,7 @@ def test_large_data_does_not_block_main_thread(tree: Watched, client: Any, brows
             if longest.get(name, LONGEST_MS) >= LONGEST_MS:
                 longest[name] = min(longest.get(name, math.inf), longest_ms(browser, tree, act))
     client.delete("/large")
-    assert {name: ms for name, ms in longest.items() if ms >= LONGEST_MS} == {}
+    assert {name: ms for name, ms in longest.items() if ms >= LONGEST_MS} == {}, "too slow"
 
 
 def longest_ms(browser: Browser, tree: Watched, act: Callable[[], object]) -> float:

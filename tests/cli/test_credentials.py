@@ -160,7 +160,7 @@ def test_lock_reports_a_refused_certificate_and_recovers_after_its_renewal(serve
         server.other_ca.issue("client.pem")
         relay.heal()  # This breaks the existing connections.
         assert holder.wait(WITHIN_S) == 76
-        assert select.select([standby.stderr], [], [], WITHIN_S)[0], "the standby is silent"
+        assert select.select([standby.stderr], [], [], WITHIN_S)[0], "too slow: the standby is silent"
         for text in (holder.stderr.read(), standby.stderr.readline()):
             assert ("check --tls-certificate" in text, WRONG_CAUSE.search(text)) == (True, None), text
         server.ca.issue("client.pem")

@@ -92,12 +92,12 @@ def test_a_running_lock_keeps_its_holder_and_no_dead_one_returns(scene, remember
         restore = remember(top)
     scene.client.delete(top, recursive=True)
     holder, waiter = scene.client.Lock(top), scene.client.Lock(top)
-    assert holder.acquire(timeout=30)
+    assert holder.acquire(timeout=30), "too slow"
     assert restore().exit_code == 0
     assert scene.client.get_children(top) == [holder.node]
     assert not waiter.acquire(blocking=False)
     holder.release()
-    assert waiter.acquire(timeout=30)
+    assert waiter.acquire(timeout=30), "too slow"
     waiter.release()
 
 

@@ -106,7 +106,7 @@ def test_watcher_can_make_blocking_calls(client):
     client.get("/a", watch=watcher)
     client.get("/a", watch=watcher)  # The same one is told once.
     client.set("/a", b"2")
-    assert notified.wait(SOON_S)
+    assert notified.wait(SOON_S), "too slow"
     client.sync()
     assert seen == [("/a", b"2")]
 

@@ -62,7 +62,7 @@ def other(zookeeper, client):
 def until(reached):
     end = time.monotonic() + SOON_S
     while not reached():
-        assert time.monotonic() < end, "this takes too long"
+        assert time.monotonic() < end, "too slow: this takes too long"
         time.sleep(0.005)
 
 
@@ -95,7 +95,7 @@ class Turns:
     def _take(self, name, block):
         with block(name.encode()):
             self.order.append(name)
-            assert self._go_on[name].wait(SOON_S)
+            assert self._go_on[name].wait(SOON_S), "too slow"
 
     def end(self, name):
         self._go_on[name].set()
@@ -293,7 +293,7 @@ def test_election_candidates_lead_in_order(zookeeper, client):
     def lead(name):
         def work(place):
             led.append(name)
-            assert end[name].wait(SOON_S)
+            assert end[name].wait(SOON_S), "too slow"
             end[name].clear()
             if led.count("c"):
                 raise ZeroDivisionError

@@ -198,7 +198,7 @@ def test_calls_of_threads_keep_their_order_across_a_reconnect(zookeeper, monkeyp
         monkeypatch.setattr(thread, "call_soon", lambda function: (call_soon(function), scheduled.release())[0])
         for _ in range(20):
             writes.append(pool.submit(client.set, "/", b""))
-            assert scheduled.acquire(timeout=WITHIN_S)
+            assert scheduled.acquire(timeout=WITHIN_S), "too slow"
         resume.set()
         zookeeper.start()
         assert [each.result().version for each in writes] == list(range(1, 21))

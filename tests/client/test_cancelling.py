@@ -225,4 +225,4 @@ def test_cancellation_is_prompt_when_server_is_down(way, zookeeper):
         ended.append(anyio.current_time() - began)
 
     run(way, main)
-    assert ended[0] < END_S
+    assert ended[0] < END_S, "too slow"

@@ -29,7 +29,7 @@ def test_with_acquire_and_release(backend, server, path):
                 assert await api.do(rival.acquire(blocking=False)) is False
                 with pytest.raises(TimedOut):
                     await api.do(rival.acquire())
-            assert await api.do(lock.acquire(timeout=20))
+            assert await api.do(lock.acquire(timeout=20)), "too slow"
             handle = api.r.current_lock()
             assert type(handle) is recipes.LockHandle is recipes.Place is blocking.Holding
             assert lock.fencing_token == handle.fencing_token == handle.token > first

@@ -273,7 +273,7 @@ def test_streak_of_calls_does_not_block_other_threads_or_closing(client):
         reader = pool.submit(read_until_closed)
         try:
             for step in (client.sync, lock.acquire, lock.release):
-                assert streaks.acquire(timeout=TIMEOUT_S)
+                assert streaks.acquire(timeout=TIMEOUT_S), "too slow"
                 step()
         finally:
             client.close()

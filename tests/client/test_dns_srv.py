@@ -100,7 +100,7 @@ def test_slow_refresh_delays_no_attempt_and_is_used(records, port, backend, monk
 
     def resolve_slowly(*args, lifetime, **options):
         assert lifetime == dns_srv.LOOKUP_TIMEOUT_S
-        assert respond.wait(30)
+        assert respond.wait(30), "too slow"
         return resolve(*args, lifetime=lifetime, **options)
 
     async def wait_logged(text, times=1):

@@ -81,7 +81,7 @@ class Scenario:
     def wait(self, role, event, names):
         deadline = time.monotonic() + WITHIN_S
         while missing := set(paths(names)) - {each["cell"] for each in self.events(role, event)}:
-            assert time.monotonic() < deadline, f"no {event} of the {role} in {sorted(missing)}"
+            assert time.monotonic() < deadline, f"too slow: no {event} of the {role} in {sorted(missing)}"
             time.sleep(0.1)
 
     def change_cached_znodes(self):
@@ -353,7 +353,7 @@ def test_lost_reply_at_each_request(backend, name, server, request, monkeypatch)
             *await api.do(api.client.retry(api.client.get_ephemerals)),
             *(each for each in zookeeper.tree(path) if each.endswith("-put")),
         ]:
-            assert time.monotonic() < deadline, f"reply {number} lost: {left} are left"
+            assert time.monotonic() < deadline, f"too slow: reply {number} lost: {left} are left"
             await api.sleep(0.01)
         assert len(turns) == (name in EXCLUSIVE)
         if name == "put":

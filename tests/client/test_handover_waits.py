@@ -29,7 +29,7 @@ def handed_over(server, path, work, *, is_overdue=False):
     with ThreadPoolExecutor(2) as pool, blocking.Client(server.hosts) as holder:
         election = blocking.Election(holder, f"{path}-leader")
         running = pool.submit(election.run, lead)
-        assert started.wait(SOON_S)
+        assert started.wait(SOON_S), "too slow"
         (hold,) = (lease := holder._client.shared_session.lease).holds
         if is_overdue:
             hold.lost_at = lease.clock() - lease.timeout_s

@@ -42,7 +42,7 @@ UNREADABLE = [Acl(Perm.ALL & ~Perm.READ, "world", "anyone")]
 async def until(api, condition):
     deadline = time.monotonic() + 20
     while not condition():
-        assert time.monotonic() < deadline
+        assert time.monotonic() < deadline, "too slow"
         await api.sleep(0.01)
 
 
@@ -265,7 +265,7 @@ def test_a_worker_finishes_its_job_with_its_client_and_its_locks(how, zookeeper)
         queue = blocking.Queue(worker, "/queue")
         queue.put_all([b"first", b"second"])
         running = pool.submit(queue.run, work)
-        assert begun.wait(20)
+        assert begun.wait(20), "too slow"
         threading.Timer(0.2, finish.set).start()
         queue.stop() if how == "stop" else worker.close()
         assert type(running.exception(20)) is (type(None) if how == "stop" else SessionExpiredError)

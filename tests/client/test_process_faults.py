@@ -64,7 +64,7 @@ def prepare(operator, name):
 async def until(api, condition):
     deadline = time.monotonic() + SOON_S
     while not condition():
-        assert time.monotonic() < deadline
+        assert time.monotonic() < deadline, "too slow"
         await api.sleep(0.005)
 
 
@@ -306,7 +306,7 @@ def test_an_interrupt_at_any_line_leaves_nothing_behind(name, every_line, hosts,
             traced = attempt(at)
             deadline = time.monotonic() + SOON_S
             while left := leftovers():
-                assert time.monotonic() < deadline, f"an interrupt at {traced[-2:]} left {left}"
+                assert time.monotonic() < deadline, f"too slow: an interrupt at {traced[-2:]} left {left}"
                 time.sleep(0.005)
             with pytest.raises(RuntimeError, match="outside any lock"):
                 blocking.current_lock()
@@ -437,7 +437,7 @@ def test_a_transient_refusal_of_any_request_is_retried(backend, code, name, host
         was_refused, proxy.countdown = proxy.countdown <= 0, 0
         deadline = time.monotonic() + SOON_S
         while left := await api.do(api.client.get_ephemerals()):
-            assert time.monotonic() < deadline, f"request {number} refused: {left} are left"
+            assert time.monotonic() < deadline, f"too slow: request {number} refused: {left} are left"
             await api.sleep(0.01)
         assert len(turns) == (name in EXCLUSIVE)
         if name in ("put", *QUEUES):

@@ -360,7 +360,7 @@ def test_lock_is_mutually_exclusive_with_kazoo_lock(backend):
                 ours = Lock(client, "/shared")
                 async with ours.held():
                     assert not await anyio.to_thread.run_sync(lambda: lock.acquire(blocking=False))
-                assert await anyio.to_thread.run_sync(lambda: lock.acquire(timeout=20))
+                assert await anyio.to_thread.run_sync(lambda: lock.acquire(timeout=20)), "too slow"
                 with anyio.move_on_after(0.5):
                     async with ours.held():
                         raise AssertionError("held twice")

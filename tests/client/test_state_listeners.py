@@ -44,7 +44,7 @@ def test_busy_watcher_does_not_delay_listeners(server, path, watch):
         assert from_on_state.get(timeout=SOON_S) is State.CONNECTED
         watch(client, path, work)
         client.create(path)
-        assert busy.wait(SOON_S)
+        assert busy.wait(SOON_S), "too slow"
         server.expire(client.session)
         for states in (from_on_state, from_listen):
             while states.get(timeout=SOON_S) is not State.EXPIRED:

@@ -30,7 +30,7 @@ class Writing:
         self._thread.start()
         deadline = time.monotonic() + 20
         while not all(self._times.values()):
-            assert time.monotonic() < deadline, "not every client could write"
+            assert time.monotonic() < deadline, "too slow: not every client could write"
             time.sleep(0.01)
         return self
 

@@ -322,13 +322,13 @@ async def test_linger_does_not_delay_runnable_task(nursery: trio.Nursery, pipes:
     pipes[0].send()
     began = trio.current_time()
     await event.wait()
-    assert trio.current_time() - began < 10
+    assert trio.current_time() - began < 10, "too slow"
     # Nor is a timer: the next one is nearer than that.
     with trio.move_on_after(0.01):
         owner.action = lambda: None
         pipes[0].send()
         await trio.sleep_forever()
-    assert trio.current_time() - began < 10
+    assert trio.current_time() - began < 10, "too slow"
     nursery.cancel_scope.cancel()
 
 
@@ -354,7 +354,7 @@ async def test_poller_yields_when_trio_descriptor_is_ready(nursery: trio.Nursery
     pipes[0].send()
     began = time.perf_counter()
     assert await later.stdout.receive_some() == b""
-    assert time.perf_counter() - began < 10
+    assert time.perf_counter() - began < 10, "too slow"
     await later.wait()
     owner.action = lambda: None
     nursery.cancel_scope.cancel()

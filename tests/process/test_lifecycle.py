@@ -98,7 +98,7 @@ SERVE = [sys.executable, "-m", "trioquorum", "serve", "--port", "0"]
 def wait_ready(log: Path) -> None:
     deadline = time.monotonic() + 40
     while "ready" not in log.read_text():
-        assert time.monotonic() < deadline, log.read_text()
+        assert time.monotonic() < deadline, f"too slow: {log.read_text()}"
         time.sleep(0.05)
 
 

@@ -49,7 +49,7 @@ class Writes:
         self.calls.append("begin")
         if number == self.held:
             self._token.run_sync_soon(self.holding.set)
-            assert self.release.wait(TIMEOUT_S)
+            assert self.release.wait(TIMEOUT_S), "too slow"
         if number == self.failing:
             self._real_write(fd, data[: len(data) // 2], at)
             raise self.error

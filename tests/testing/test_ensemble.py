@@ -61,7 +61,7 @@ def test_partitioned_leader_is_replaced(ensemble: ZooKeeper, client: KazooClient
     ensemble.partition([leader])
     client.retry(client.set, "/a", b"2")
     assert ensemble.leader != leader
-    assert time.monotonic() - began < 10  # about a second on an idle machine
+    assert time.monotonic() - began < 10, "too slow"  # about a second on an idle machine
     ensemble.heal()
     alone = KazooClient(ensemble.address(leader))
     alone.start()

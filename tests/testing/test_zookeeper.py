@@ -143,7 +143,7 @@ def test_expire_ends_session(connect: Callable[..., KazooClient]) -> None:
         client.create("/mine", ephemeral=True)
         zookeeper.expire(client)
         assert other.exists("/mine") is None
-        assert lost.wait(WAIT_S)
+        assert lost.wait(WAIT_S), "too slow"
         with pytest.raises(ValueError, match="unknown session 0x5"):
             zookeeper.expire(5)
 

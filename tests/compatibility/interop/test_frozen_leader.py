@@ -44,6 +44,6 @@ def test_leader_of_0_3_0_is_replaced(old_followers, tmp_path, tmp_path_factory):
             ensemble.start(peer).wait_serving()
         assert ensemble.leader() in ensemble.old
         pause_s, lost = trio.run(measure, ensemble)
-        assert pause_s < FROZEN_S, "no write was acknowledged without the old leader"
+        assert pause_s < FROZEN_S, "too slow: no write was acknowledged without the old leader"
         assert old_followers or lost == 0
         ensemble.wait_equal()

@@ -39,7 +39,7 @@ class Held:
         self.client: KazooClient = ensemble.client(timeout_s=SESSION_S)
         self.session = self.client.client_id
         self.lock = self.client.Lock("/lock", "holder")
-        assert self.lock.acquire(timeout=20)
+        assert self.lock.acquire(timeout=20), "too slow"
 
     def check(self) -> None:
         wait_until("the holder is connected", lambda: self.client.connected, 30)
@@ -79,4 +79,4 @@ def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble) -
     assert all(tree == first for tree in others)
     assert load.check(first) == []
     assert sum(writer.session_losses for writer in load.writers) == 0
-    assert max(gaps_s) < GAP_S
+    assert max(gaps_s) < GAP_S, "too slow"

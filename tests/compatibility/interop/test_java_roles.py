@@ -144,7 +144,7 @@ def test_reconfig_join_lead_and_leave_in_mixed_ensemble(tmp_path: Path, kind: Ki
             reconfigure(client, None, str(gone), members(client) - {gone})
             took_s = time.monotonic() - began
             print(f"without server {gone} after {took_s:.2f} s")
-            assert took_s < HANDED_OVER_S
+            assert took_s < HANDED_OVER_S, "too slow"
             ensemble.servers[gone].stop()
             client.retry(client.set, "/before", b"%d" % gone)
         assert len(members(client)) == 2

@@ -79,7 +79,7 @@ def test_rolling_upgrade_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
                     ensemble.wait_serving()
                 gap_s = load.take_longest_gap_s()
                 print(f"{step}: longest gap {gap_s:.2f} s")
-                assert gap_s < GAP_S
+                assert gap_s < GAP_S, "too slow"
         ensemble.wait_equal()
         trees = ensemble.trees()
         assert trees[0] == trees[1] == trees[2]

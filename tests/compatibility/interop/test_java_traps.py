@@ -57,7 +57,7 @@ def test_idle_connections_do_not_delay_java_follower(tmp_path: Path) -> None:
         ensemble.start(1).wait_serving(1)
         took_s = seconds_between(ensemble.servers[1].output(), "New election", "following - broadcast")
         print(f"a follower joined within {took_s:.2f} s")
-        assert took_s < 8  # It would take 10.
+        assert took_s < 8, "too slow"  # It would take 10.
 
 
 def test_lower_id_gets_prompt_callback_over_tls_1_3(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_lower_id_gets_prompt_callback_over_tls_1_3(tmp_path: Path) -> None:
         ensemble.start(1).wait_serving(1)
         took_s = seconds_between(ensemble.servers[1].output(), "new=looking", "new=following")
         print(f"it found the leader within {took_s:.2f} s")
-        assert took_s < 3  # It would take 5.
+        assert took_s < 3, "too slow"  # It would take 5.
 
 
 @pytest.mark.nightly

@@ -131,7 +131,7 @@ def test_ephemerals_are_deleted_with_session(ensemble: Served, zk: KazooClient, 
     gone = threading.Event()
     assert zk.exists(path, watch=lambda event: gone.set())
     other.stop()
-    assert gone.wait(5)
+    assert gone.wait(5), "too slow"
     zk.sync(path)
     assert zk.exists(path) is None
     other.close()
@@ -316,7 +316,7 @@ def run_all(*targets: object) -> None:
         thread.start()
     for thread in threads:
         thread.join(30)
-        assert not thread.is_alive()
+        assert not thread.is_alive(), "too slow"
 
 
 @pytest.mark.interop
@@ -388,7 +388,7 @@ def test_barrier_blocks_until_removed(clients: list[KazooClient], common: str) -
     waiting = clients[1].Barrier(f"{common}/gate")
     assert waiting.wait(timeout=0.1) is False
     barrier.remove()
-    assert waiting.wait(timeout=5) is True
+    assert waiting.wait(timeout=5) is True, "too slow"
 
 
 @pytest.mark.interop

@@ -63,7 +63,7 @@ def test_rolling_upgrade_loses_no_writes_and_pauses_briefly(
         record_property(f"longest gap between acknowledged writes, {name}, ms", round(gap_ms))
         print(f"{name}: {gap_ms:.0f} ms")
     assert lost == set()
-    assert max(gaps.values()) < 2000
+    assert max(gaps.values()) < 2000, "too slow"
 
 
 def test_rolling_downgrade_loses_no_writes(tmp_path: Path, earlier: Path) -> None:

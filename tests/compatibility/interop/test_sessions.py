@@ -82,7 +82,7 @@ def test_session_expiry_deletes_ephemerals_and_fires_remote_watches(fresh: Ensem
         time.sleep(1.5)
         assert watcher.exists("/e"), "its pings keep it alive"
     killed_at = time.monotonic()
-    assert gone.wait(10)
+    assert gone.wait(10), "too slow"
     # Not before its timeout since the last ping, which comes every third of it.
     assert time.monotonic() - killed_at > 0.8 / 3
     assert watcher.exists("/e") is None
@@ -161,7 +161,7 @@ def test_lock_upgrades_local_session() -> None:
         holder, waiter = ensemble.client(first, timeout_s=4.0), ensemble.client(other)
         try:
             lock = holder.Lock("/lock", "holder")
-            assert lock.acquire(timeout=10)
+            assert lock.acquire(timeout=10), "too slow"
             assert figure(ensemble, first, "local_sessions") == 0
             wait_until("the other peer knows it", lambda: figure(ensemble, other, "global_sessions") == 1)
             rival = waiter.Lock("/lock", "waiter")
@@ -173,7 +173,7 @@ def test_lock_upgrades_local_session() -> None:
             wait_until("the session goes on", lambda: serves(holder))
             assert holder.client_id[0] == session
             lock.release()
-            assert rival.acquire(timeout=10)
+            assert rival.acquire(timeout=10), "too slow"
             rival.release()
         finally:
             for client in (holder, waiter):

@@ -180,7 +180,7 @@ async def test_legacy_peer_is_redialled_with_native_hello(sid: int) -> None:
         began = trio.current_time()
         old = await peer.accept(listener)
         assert decode_hello(await read_frame(old)).sid == 2
-        assert trio.current_time() - began < 1
+        assert trio.current_time() - began < 1, "too slow"
         if sid < 2:
             peer.mesh.send(sid, note(2))
             assert decode_notification(await read_frame(old)) == note(2)

@@ -23,5 +23,6 @@ def test_pause_is_that_of_the_slowest_writer_even_if_it_never_resumes():
 def test_one_round(kind, tmp_path):
     samples = silent_failover.run([kind], 1, 0, tmp_path)
     [pause_s], [lost] = (samples[figure][kind.name] for figure in (silent_failover.PAUSE, silent_failover.LOST))
-    assert 0 < pause_s < FROZEN_S
+    assert pause_s > 0
+    assert pause_s < FROZEN_S, "too slow"
     assert lost < HOLDERS

@@ -377,7 +377,7 @@ def barrier(p):
     p.run(0)
     assert not p.run(2, timeout=0.01)
     p.run(1)
-    assert p.run(2, timeout=SOON_S)
+    assert p.run(2, timeout=SOON_S), "too slow"
 
 
 @row("DoubleBarrier")

@@ -433,7 +433,7 @@ async def test_fragmented_connect_request_has_bounded_cpu_cost() -> None:
         for _ in range(0x1FFFF):
             connection.feed(bytes(8))
         assert not connection.closing
-        assert time.process_time() - began < 4
+        assert time.process_time() - began < 4, "too slow"
         await client.stream.aclose()
 
 
@@ -457,7 +457,7 @@ async def test_events_after_long_backlog_have_bounded_cpu_cost() -> None:
         for number in range(500):
             await writer.send(create(number, f"/noisy/{number}"))
             assert await writer.reply() == (number, 0)
-        assert time.process_time() - began < 2
+        assert time.process_time() - began < 2, "too slow"
         # And then it reads after all: everything is there, in order.
         await deaf.send(get_data(9, "/noisy"))
         assert [await deaf.reply() for _ in range(506)] == [*((xid, 0) for xid in range(5)), *[(-1, 0)] * 500, (9, 0)]

@@ -349,7 +349,8 @@ async def test_idle_connection_hits_handshake_timeout() -> None:
         link = await ensemble.dial("quorum", ensemble.leader)
         began = trio.current_time()
         await until_closed(link)
-        assert 0.2 < trio.current_time() - began < 2
+        assert trio.current_time() - began > 0.2
+        assert trio.current_time() - began < 2, "too slow"
 
 
 # ----------------------------------------------------------------------------------------------------------------------

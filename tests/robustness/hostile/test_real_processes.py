@@ -103,11 +103,11 @@ class Attack:
                 client.send(set_data(self._xid, "/", b"v"))
                 assert client.reply() == (self._xid, 0)
                 took.append(time.monotonic() - began)
-            assert statistics.median(took) < LATENCY_MEDIAN_S, f"peer {i}"
-            assert max(took) < LATENCY_MAX_S, f"peer {i}"
+            assert statistics.median(took) < LATENCY_MEDIAN_S, f"too slow: peer {i}"
+            assert max(took) < LATENCY_MAX_S, f"too slow: peer {i}"
             began = time.monotonic()
             assert four_letter(self.ensemble.ports[i], "ruok", RUOK_S) == "imok"
-            assert time.monotonic() - began < RUOK_S, f"peer {i}"
+            assert time.monotonic() - began < RUOK_S, f"too slow: peer {i}"
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ def write_with_kazoo(hosts, login, directory):
     with connect_kazoo(hosts, login) as client:
         wait_until("kazoo is connected", lambda: client.connected)
         lock = client.Lock(f"/{directory.name}")
-        assert lock.acquire(timeout=WITHIN_S)
+        assert lock.acquire(timeout=WITHIN_S), "too slow"
 
         def write():
             with suppress(kazoo.exceptions.ConnectionLoss):

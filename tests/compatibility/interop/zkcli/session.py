@@ -105,7 +105,7 @@ class Session:
         deadline = time.monotonic() + _WAIT_S
         while not holds():
             assert self._reader.is_alive(), f"the command line ended before {what}"
-            assert self._changed.wait(deadline - time.monotonic()), f"not within {_WAIT_S} s: {what}"
+            assert self._changed.wait(deadline - time.monotonic()), f"too slow: not within {_WAIT_S} s: {what}"
 
     def _read(self) -> None:
         """Collect zkCli's output, skipping blank lines, most of which surround printed events."""

@@ -55,7 +55,7 @@ def role(spec):
 def wait_for(condition):
     deadline = time.monotonic() + TIMEOUT_S
     while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
+        assert time.monotonic() < deadline, "too slow"
         time.sleep(0.2)
     return result
 
