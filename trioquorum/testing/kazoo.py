@@ -12,7 +12,7 @@ import tempfile
 import unittest
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
@@ -295,17 +295,20 @@ class KazooTestHarness(unittest.TestCase):
         self.client.start()
 
     def teardown_zookeeper(self) -> None:
-        """Stop every client that the test created through this harness."""
-        while self._clients:
-            client = self._clients.pop()
-            try:
-                client.stop()
-            except KazooException:
-                logging.getLogger(__name__).exception("a client could not be stopped")
-            finally:
-                client.close()
+        """Stop and close every client, and then run ``cluster.check``."""
         self.client = None
-        self.cluster.check()
+        with ExitStack() as steps:  # Runs all callbacks, last to first, even if one raises.
+            steps.callback(lambda: self.cluster.check())
+            while self._clients:
+                client = self._clients.pop()
+                steps.callback(self._call_and_log_failure, client.close)
+                steps.callback(self._call_and_log_failure, client.stop)
+
+    def _call_and_log_failure(self, step: Callable[[], object]) -> None:
+        try:
+            step()
+        except KazooException:
+            self.log(logging.ERROR, "%r failed during teardown", step, exc_info=True)
 
     def _get_nonchroot_client(self) -> Any:
         return self._register(KazooClient(self.servers))
@@ -319,39 +322,36 @@ class KazooTestHarness(unittest.TestCase):
 
     def lose_connection(self, event_factory: Callable[[], _Event]) -> None:
         """Break the connection of ``client``, and wait until it has reconnected."""
-        self._interrupt(lambda: self.client._call(_CONNECTION_DROP, None), KazooState.SUSPENDED, event_factory)
+        self._inject_fault(_CONNECTION_DROP, KazooState.SUSPENDED, event_factory)
+        self.client.retry(self.client.sync, "/")
 
     def expire_session(self, event_factory: Callable[[], _Event]) -> None:
-        """Expire the session of ``client``, deleting its ephemerals, and wait until it has a new session."""
-        session = self.client.client_id
-
-        def expire() -> None:
-            # Notify the client first: otherwise it would see a connection loss, which tests do not expect.
-            self.client._call(_SESSION_EXPIRED, None)
-            with suppress(ValueError):  # a local session ends with its connection
-                self.cluster.expire(session[0])
-
-        self._interrupt(expire, KazooState.LOST, event_factory)
-
-    def _interrupt(self, interrupt: Callable[[], object], expected: str, event_factory: Callable[[], _Event]) -> None:
-        lost, back = event_factory(), event_factory()
-
-        def listen(state: str) -> bool | None:
-            if state == expected:
-                lost.set()
-            elif state == KazooState.CONNECTED and lost.is_set():
-                back.set()
-                return True  # kazoo removes a listener that returns True
-            return None
-
-        self.client.add_listener(listen)
-        interrupt()
-        lost.wait(DETECTION_TIMEOUT_S)
-        self.assertTrue(lost.is_set(), f"the client did not become {expected} within {DETECTION_TIMEOUT_S:g} s")
-        back.wait(RECONNECT_S)
-        self.assertTrue(back.is_set(), f"the client did not connect again within {RECONNECT_S:g} s")
-        # The server that it reconnected to may lag behind the leader.
+        """Expire the session of ``client``, on the servers too, and wait until it has a new one."""
+        session, _ = self.client.client_id
+        # The client goes first, because a server would close the connection, which kazoo reports as SUSPENDED.
+        self._inject_fault(_SESSION_EXPIRED, KazooState.LOST, event_factory)
+        with suppress(ValueError):  # The session was local to one server, or has timed out meanwhile.
+            self.cluster.expire(session)
         self.client.retry(self.client.sync, "/")
+
+    def _inject_fault(self, fault: object, effect: str, event_factory: Callable[[], _Event]) -> None:
+        """Queue one of kazoo's fault markers, and require the state ``effect`` and then CONNECTED."""
+        timeouts_s = {effect: DETECTION_TIMEOUT_S, KazooState.CONNECTED: RECONNECT_S}
+        reached = {state: event_factory() for state in timeouts_s}
+        expected = list(reached)
+
+        def advance(state: str) -> None:
+            if expected[:1] == [state]:
+                reached[expected.pop(0)].set()
+
+        self.client.add_listener(advance)
+        try:
+            self.client._call(fault, self.client.handler.async_result())
+            for state, event in reached.items():
+                event.wait(timeouts_s[state])
+                self.assertTrue(event.is_set(), f"the client was not {state} within {timeouts_s[state]:g} seconds")
+        finally:
+            self.client.remove_listener(advance)
 
 
 class KazooTestCase(KazooTestHarness):
