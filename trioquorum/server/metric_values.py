@@ -94,7 +94,7 @@ def _process(shared: ClientSide, traffic: Traffic) -> dict[str, object]:
         "num_alive_connections": len(shared.clients()),
         "uptime": shared.metrics.ms_since(shared.metrics.started),
         "slow_link_ms": max(shared.stats.slow_links.values(), default=0),
-        "connection_drop_probability": shared.admission.throttle.drop,
+        "connection_drop_probability": shared.admission.throttle.refusal_probability,
         "disk_free_bytes": shared.disk_space.free_bytes,
         "disk_nearly_full": int(shared.disk_space.nearly_full),
         "memory_used_bytes": shared.stats.memory_used_bytes,
