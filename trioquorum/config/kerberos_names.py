@@ -1,65 +1,69 @@
-"""Maps Kerberos principals to short names by ``auth_to_local`` rules, like ZooKeeper's ``KerberosName``."""
+"""Maps Kerberos principals to short names, by rules in the syntax of ``auth_to_local``."""
 
 import re
-from typing import Final
+from collections.abc import Callable
+from functools import partial
 
 from trioquorum.errors import ConfigError
 
-_RULE: Final = re.compile(
-    r"\s*(?:(?P<default>DEFAULT)|RULE:\[(?P<count>\d+):(?P<format>[^\]]*)\](?:\((?P<filter>[^)]*)\))?"
-    r"(?:s/(?P<old>[^/]*)/(?P<new>[^/]*)/(?P<all>g)?)?)"
-)
-_PARAMETER: Final = re.compile(r"\$(\d*)")
+_Rule = Callable[[list[str], str], str | None]
+"""Maps a principal's fields (its realm, then its components) and the default realm to a name, if the rule applies."""
 
 
 class NameRules:
-    """A list of ``DEFAULT`` and ``RULE:[n:format](filter)s/old/new/g`` rules. The first one that applies wins.
+    """A list of rules, each ``DEFAULT`` or ``RULE:[n:template]`` with an optional ``(regex)`` and ``s/regex/text/g``.
 
     Raises:
-        ConfigError: ``text`` is malformed.
+        ConfigError: a rule has invalid syntax, or refers to a component or group that does not exist.
     """
 
     def __init__(self, text: str) -> None:
-        self._rules = list(_RULE.finditer(text))
-        try:
-            if "".join(rule[0] for rule in self._rules) != text.rstrip():
-                raise ValueError("expected DEFAULT or RULE:[n:format](filter)s/old/new/")
-            for rule in self._rules:
-                _validate(rule)
-        except (ValueError, re.error) as error:
-            raise ConfigError(f"auth.kerberos_name_rules is malformed: {error}") from None
+        self._rules: list[_Rule] = []
+        self._unparsed = text
+        while rest := self._unparsed.strip():
+            self._unparsed = rest
+            try:
+                self._rules.append(self._parse_rule())
+            except (ValueError, IndexError, re.error) as error:
+                raise ConfigError(f"kerberos_name_rules is malformed at {rest!r}: {error}") from None
 
     def short_name(self, principal: str, default_realm: str) -> str | None:
-        """Return the short name of ``principal``, or ``None`` if no rule gives one without ``/`` and ``@``."""
-        name, _, realm = principal.rpartition("@")
-        by_default = name.partition("/")[0] if realm == default_realm else None
+        """Return the name from the first rule that applies, or None if none does or the name contains / or @."""
+        components, _, realm = principal.rpartition("@")
         for rule in self._rules:
-            result = by_default if rule["default"] else _apply(rule, realm, name)
-            if result is not None:
-                return None if re.search("[/@]", result) else result
+            if (name := rule([realm, *components.split("/")], default_realm)) is not None:
+                return None if "/" in name or "@" in name else name
         return None
 
+    def _take(self, pattern: str) -> re.Match[str] | None:
+        if found := re.match(pattern, self._unparsed):
+            self._unparsed = self._unparsed[found.end() :]
+        return found
 
-def _validate(rule: re.Match[str]) -> None:
-    if any(not index or int(index) > int(rule["count"]) for index in _PARAMETER.findall(rule["format"] or "")):
-        raise ValueError(f"{rule['format']} refers to a component that the principal does not have")
-    re.compile(rule["filter"] or "")
-    groups = re.compile(rule["old"] or "").groups
-    if any(not index or int(index) > groups for index in _PARAMETER.findall(rule["new"] or "")):
-        raise ValueError(f"{rule['new']} refers to a group that {rule['old']} does not have")
+    def _parse_rule(self) -> _Rule:
+        if self._take("DEFAULT"):
+            return lambda fields, default_realm: fields[1] if fields[0] == default_realm else None
+        if not (head := self._take(r"RULE:\[(\d+):([^]]*)]")):
+            raise ValueError("expected DEFAULT or RULE:[n:template]")
+        count, template = int(head[1]), head[2]
+        if any(not number or int(number) > count for number in re.findall(r"\$(\d*)", template)):
+            raise ValueError(f"the template may only refer to $0 to ${count}")
+        condition = re.compile(found[1] if (found := self._take(r"\(([^)]*)\)")) else "(?s).*")
+        rewrite = self._parse_substitution()
 
+        def map_fields(fields: list[str], _: str) -> str | None:
+            if len(fields[1:]) != count:
+                return None
+            name = re.sub(r"\$(\d+)", lambda reference: fields[int(reference[1])], template)
+            return rewrite(name) if condition.fullmatch(name) else None
 
-def _apply(rule: re.Match[str], realm: str, name: str) -> str | None:
-    parameters = [realm, *name.split("/")]
-    if len(parameters) - 1 != int(rule["count"]):
-        return None
-    text = _PARAMETER.sub(lambda found: parameters[int(found[1])], rule["format"])
-    if rule["filter"] is not None and not re.fullmatch(rule["filter"], text):
-        return None
-    if rule["old"] is None:
-        return text
+        return map_fields
 
-    def replacement(found: re.Match[str]) -> str:
-        return re.sub(r"\\(.)|\$(\d+)", lambda part: part[1] or found[int(part[2])] or "", rule["new"])
-
-    return re.sub(rule["old"], replacement, text, count=0 if rule["all"] else 1)
+    def _parse_substitution(self) -> Callable[[str], str]:
+        if not (found := self._take("s/([^/]*)/([^/]*)/(g?)")):
+            return str
+        # Translate $1 and backslash escapes into the syntax of re.sub.
+        text = re.sub(r"\$(\d+)|\\(.?)", lambda it: rf"\g<{it[1]}>" if it[1] else it[2].replace("\\", r"\\"), found[2])
+        rewrite = partial(re.compile(found[1]).sub, text, count=0 if found[3] else 1)
+        rewrite("")  # Raises now if the text refers to a missing group.
+        return rewrite
