@@ -1,4 +1,4 @@
-"""The cases of ZooKeeper's LearnerHandlerTest and more edge cases, as scripts; the size limit for a DIFF from disk."""
+"""The choice of DIFF, TRUNC or SNAP, as scripts and as a property; the size limit for a DIFF from disk."""
 
 from pathlib import Path
 

@@ -75,28 +75,32 @@ def create_all(*zxids: str) -> DataTree:
     return tree_of(*map(zx, zxids))
 
 
-async def test_snap_sync_then_proposals(autojump_clock: MockClock) -> None:
-    """Each promise is durable before its packet is sent, and no write is visible before its commit and UPTODATE."""
-    async with follower() as (ensemble, peer), raw_leader(ensemble, LEADER, zxid=zx("0.9")) as leader:
-        raw, ack = await leader.begin(1)
-        assert (ack.zxid, decode_ack_epoch(ack.data or b"")) == (0, 0)
-        assert epochs(peer.disk) == (1, 0)
-        assert nodes(await recover_tree(peer.disk)) == set()
-        await raw.send_snapshot(zx("0.9"), create_all("0.8", "0.9"))
-        await raw.send(P.NEWLEADER, zx("1.0"))
-        await raw.take(P.ACK, zx("1.0"))
-        assert epochs(peer.disk) == (1, 1)
-        assert "snapshot.9" in peer.disk.files
-        assert nodes(await recover_tree(peer.disk)) == made("0.8", "0.9")
-        await propose(raw, "1.1")
-        await trio.testing.wait_all_tasks_blocked()
-        assert nodes(peer.database.tree) == made("0.8", "0.9")
-        await commit(raw, "1.1")
+@pytest.mark.parametrize("flush_latency_s", [0.0, 0.3])
+async def test_snap_sync_then_proposals(autojump_clock: MockClock, flush_latency_s) -> None:
+    """Each acknowledgement covers only durable state, and a logged proposal stays invisible until its own commit."""
+    copied, proposed = ["0.1", "0.2", "0.3", "0.4"], ["6.1", "6.2", "6.3"]
+    async with follower(flush_latency_s) as (ensemble, peer), raw_leader(ensemble, LEADER, zxid=zx("0.4")) as leader:
+
+        async def read_disk():
+            return epochs(peer.disk), nodes(await recover_tree(peer.disk))
+
+        raw, ack = await leader.begin(6)
+        assert (ack.zxid, decode_ack_epoch(ack.data), await read_disk()) == (0, 0, ((6, 0), set()))
+        await raw.send_snapshot(zx("0.4"), create_all(*copied))
+        await raw.send(P.NEWLEADER, zx("6.0"))
+        await raw.take(P.ACK, zx("6.0"))
+        assert await read_disk() == ((6, 6), made(*copied))
         await raw.send(P.UPTODATE, -1)
-        await raw.take(P.ACK, zx("1.0"))
-        await raw.take(P.ACK, zx("1.1"))
-        await trio.testing.wait_all_tasks_blocked()
-        assert nodes(peer.database.tree) == nodes(await recover_tree(peer.disk)) == made("0.8", "0.9", "1.1")
+        await raw.take(P.ACK, zx("6.0"))
+        for count, zxid in enumerate(proposed, 1):
+            await propose(raw, zxid)
+            await raw.take(P.ACK, zx(zxid))
+            assert await read_disk() == ((6, 6), made(*copied, *proposed[:count]))
+        for count, zxid in enumerate(proposed):
+            assert nodes(peer.database.tree) == made(*copied, *proposed[:count])
+            await commit(raw, zxid)
+            await trio.testing.wait_all_tasks_blocked()
+        assert contents(peer.database.tree) == contents(await recover_tree(peer.disk))
 
 
 async def test_diff_with_proposals_on_both_sides_of_newleader(autojump_clock: MockClock) -> None:

@@ -78,11 +78,19 @@ async def test_up_to_date_follower_gets_empty_diff(autojump_clock: MockClock) ->
         assert epochs(ensemble) == (2, 2)
 
 
-async def test_new_epoch_exceeds_follower_accepted_epoch(autojump_clock: MockClock) -> None:
-    async with leader("1.1", accepted=1) as (ensemble, raw):
-        info = await introduce(raw, FOLLOWER, accepted_epoch=20)
-        assert info.zxid == zx("21.0")
-        assert epochs(ensemble) == (21, 1)
+@pytest.mark.parametrize(("accepted", "new"), [(3, 7), (6, 7), (7, 8), (413, 414)])
+async def test_new_epoch_exceeds_follower_accepted_epoch(autojump_clock: MockClock, accepted, new) -> None:
+    """The leader has accepted epoch 6. Its first proposal is in an epoch that neither peer has accepted before."""
+    async with leader("3.1", accepted=6) as (ensemble, raw):
+        assert (await introduce(raw, FOLLOWER, accepted_epoch=accepted)).zxid == zx(f"{new}.0")
+        await ack_epoch(raw, zx("3.1"), 3)
+        assert (await raw.until(P.NEWLEADER)).zxid == zx(f"{new}.0")
+        await raw.send(P.ACK, zx(f"{new}.0"))
+        await raw.take(P.UPTODATE)
+        client = await RawClient.dial(ensemble, LEADER)
+        await client.ask_session()
+        await raw.take(P.PROPOSAL, zx(f"{new}.1"))
+        assert epochs(ensemble) == (new, new)
 
 
 async def test_late_follower_does_not_raise_epoch(autojump_clock: MockClock) -> None:
