@@ -298,11 +298,11 @@ class KazooTestHarness(unittest.TestCase):
         """Stop and close every client, and then run ``cluster.check``."""
         self.client = None
         with ExitStack() as steps:  # Runs all callbacks, last to first, even if one raises.
-            steps.callback(lambda: self.cluster.check())
             while self._clients:
                 client = self._clients.pop()
                 steps.callback(self._call_and_log_failure, client.close)
                 steps.callback(self._call_and_log_failure, client.stop)
+        self.cluster.check()
 
     def _call_and_log_failure(self, step: Callable[[], object]) -> None:
         try:
