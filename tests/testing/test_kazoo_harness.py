@@ -1,5 +1,7 @@
 """The replacement for ``kazoo.testing``: injected faults, teardown, and missing packages."""
 
+import runpy
+import sys
 import threading
 
 import pytest
@@ -53,3 +55,17 @@ def test_teardown_closes_every_client_even_if_one_fails(harness, failing, caplog
     assert [(client.connected, client._connection._write_sock) for client in clients] == [(False, None)] * 2
     assert (harness.client, harness._clients) == (None, [])
     assert "planted" in caplog.text
+
+
+def test_missing_kazoo_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "kazoo.client", None)
+    with pytest.raises(ModuleNotFoundError, match=r"pip install 'trioquorum\[testing]'"):
+        runpy.run_path(kazoo.__file__)
+
+
+@pytest.mark.parametrize("use", [lambda it: it.secure_servers, lambda it: it.cluster.get_ssl_client_configuration()])
+def test_missing_trustme_names_the_extra(harness, monkeypatch, use):
+    monkeypatch.setitem(sys.modules, "trustme", None)
+    with pytest.raises(ModuleNotFoundError, match=r"pip install trustme.*trioquorum\[dev]"):
+        use(harness)
+    assert harness.client.exists("/")

@@ -17,12 +17,16 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
-from kazoo.client import KazooClient
-from kazoo.exceptions import KazooException
-from kazoo.protocol.connection import _CONNECTION_DROP, _SESSION_EXPIRED
-from kazoo.protocol.states import KazooState
 
 from trioquorum.testing.zookeeper import ZooKeeper
+
+try:
+    from kazoo.client import KazooClient
+    from kazoo.exceptions import KazooException
+    from kazoo.protocol.connection import _CONNECTION_DROP, _SESSION_EXPIRED
+    from kazoo.protocol.states import KazooState
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(f"{error}; run pip install 'trioquorum[testing]'", name=error.name) from None
 
 # One ensemble per process, configured by the same environment variables as ``kazoo.testing``.
 
@@ -182,7 +186,11 @@ class Cluster:
         """Give every server a TLS port; done on demand, so that other tests do not pay for creating certificates."""
         if self._directory is not None:
             return
-        import trustme  # Lighter than the dependencies that kazoo.testing uses for this.
+        try:
+            import trustme  # Lighter than the dependencies that kazoo.testing uses for this.
+        except ModuleNotFoundError as error:
+            advice = "the harness needs it for TLS; run pip install trustme, or install the extra 'trioquorum[dev]'"
+            raise ModuleNotFoundError(f"{error}: {advice}", name=error.name) from None
 
         ca = trustme.CA()
         pair = ca.issue_cert("localhost", "127.0.0.1")
