@@ -207,6 +207,56 @@ def test_container_with_its_own_configuration_refuses_the_wrong_volume(tmp_path,
     assert "would not use" in outcome
 
 
+HOSTS = ["zoo1:2888:3888", "zoo2:2888:3888"]
+OFFICIAL_SERVERS = "server.1=zoo1:2888:3888;2181 server.2=zoo2:2888:3888;2181"
+JAAS = "-Djava.security.auth.login.config=/conf/jaas.conf"
+FOREIGN_AND_OFFICIAL = [
+    *(({"ZOO_SERVERS": separator.join(HOSTS)}, {"ZOO_CFG_EXTRA": OFFICIAL_SERVERS}) for separator in ",; \n"),
+    ({"ZOO_SERVERS": "zoo1:2888:3888::1,zoo2:2888:3888::2"}, {"ZOO_CFG_EXTRA": "dynamicConfigFile=/conf/servers"}),
+    ({"ZOOKEEPER_SERVERS": ";".join(HOSTS)}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
+    ({"ZOOKEEPER_SERVER_1": HOSTS[0], "ZOOKEEPER_SERVER_2": HOSTS[1]}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
+    *(({"ZOO_ENABLE_AUTH": value}, {"JVMFLAGS": JAAS}) for value in ("yes", "True", "1")),
+    ({"ZOO_SERVER_USERS": "kafka"}, {"SERVER_JVMFLAGS": JAAS}),
+    ({"ZOO_ENABLE_QUORUM_AUTH": "yes", "JVMFLAGS": JAAS}, {"ZOO_CFG_EXTRA": "quorum.auth.enableSasl=true"}),
+    ({"KAFKA_OPTS": JAAS, "ZOOKEEPER_CLIENT_PORT": 2181}, {"JVMFLAGS": JAAS}),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("beside", ["nothing", "official variables", "mounted configuration"])
+@pytest.mark.parametrize(("foreign", "official"), FOREIGN_AND_OFFICIAL)
+def test_entrypoint_refuses_another_images_variables_unless_they_are_replaced(tmp_path, foreign, official, beside):
+    (tmp_path / "data/version-2").mkdir(parents=True)
+    if beside == "mounted configuration":
+        (tmp_path / "conf").mkdir()
+        (tmp_path / "conf/zoo.cfg").touch()
+    done = run_entrypoint_without_server(tmp_path, **foreign, **official if beside == "official variables" else {})
+    if beside == "nothing":
+        assert done.returncode == 2
+        assert done.stderr.split()[1] in foreign
+        assert [path.name for path in (tmp_path / "data").iterdir()] == ["version-2"]
+    else:
+        assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"ZOOKEEPER_SERVERS": "zoo1:2888:3888;"},
+        {"ZOOKEEPER_SERVERS": ""},
+        {"ZOOKEEPER_SERVERS": "zoo1:2181,zoo2:2181"},
+        {"ZOO_SERVERS": HOSTS[0], "ZOOKEEPER_SERVER_1": HOSTS[0]},
+        {"ZOO_ENABLE_AUTH": "no", "ZOO_SERVER_USERS": "kafka", "ZOO_ENABLE_QUORUM_AUTH": "false"},
+        {"KAFKA_OPTS": JAAS},
+    ],
+)
+def test_entrypoint_accepts_another_images_variables_if_they_change_nothing(tmp_path, variables):
+    (tmp_path / "data/version-2").mkdir(parents=True)
+    done = run_entrypoint_without_server(tmp_path, **variables)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_entrypoint_runs_given_command():
     done = subprocess.run([ENTRYPOINT, "echo", "here"], capture_output=True, check=True)
     assert done.stdout == b"here\n"
