@@ -1,4 +1,4 @@
-"""Plans the synchronization of a learner: DIFF, TRUNC or SNAP (quorum-protocol §9; LearnerHandler.syncFollower).
+"""Plans the synchronization of a learner: DIFF, TRUNC or SNAP (quorum-protocol §9).
 
 A joining learner reports its last logged zxid. The position of that zxid in the leader's history selects the mode:
 
@@ -99,31 +99,26 @@ def should_read_log(peer_zxid: int, view: SyncView) -> bool:
 
 
 def plan_sync(peer_zxid: int, view: SyncView, disk: DiskRecords | SnapshotReason | None = None) -> SyncPlan:
-    """Plan the sync of a learner whose last logged zxid is ``peer_zxid``, following the table in §9.
+    """Plan the synchronization of a learner whose last logged zxid is ``peer_zxid``.
 
-    ``disk`` holds the records read for ``should_read_log``, or the reason why the log cannot be used. It is ``None`` if
-    the log was not needed when the driver checked.
+    ``disk`` is the log on disk, or the reason why it is unusable, or None if it was not read.
     """
-    first, last = view.bounds
+    start, end = view.bounds
     if view.force_snapshot:
         return plan_snapshot(view, SnapshotReason.FORCED)
     if peer_zxid == view.last_processed:
         return SyncPlan(mode="DIFF", zxid=peer_zxid, current=peer_zxid)
     if peer_zxid in (-1, 0):
         return plan_snapshot(view, SnapshotReason.NO_DATA)
-    if peer_zxid > last and not _is_epoch_start(peer_zxid):
-        return SyncPlan(mode="TRUNC", zxid=last, current=last)
-    queue = _PlanBuilder(peer_zxid, target=last)
-    if peer_zxid < first:
-        if not isinstance(disk, DiskRecords):
-            return plan_snapshot(view, disk or SnapshotReason.GAP)
-        if not disk.records or disk.records[0][0] > peer_zxid:
-            return plan_snapshot(view, SnapshotReason.LOG_UNAVAILABLE)
-        queue.add(disk.records, first)
-        if queue.reached < first:
-            return plan_snapshot(view, SnapshotReason.GAP if queue.plan else SnapshotReason.UNKNOWN_ZXID)
-    queue.add(view.committed)
-    return queue.plan or plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
+    if peer_zxid > end:
+        if _is_epoch_start(peer_zxid):
+            return plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
+        return SyncPlan(mode="TRUNC", zxid=end, current=end)
+    if peer_zxid >= start:
+        return _plan_catch_up(peer_zxid, view, view.committed)
+    if isinstance(disk, DiskRecords):
+        return _plan_catch_up(peer_zxid, view, disk.records)
+    return plan_snapshot(view, disk or SnapshotReason.GAP)
 
 
 def plan_snapshot(view: SyncView, reason: SnapshotReason) -> SyncPlan:
@@ -141,42 +136,26 @@ def _index_after(records: Sequence[Record], zxid: int) -> int:
     return bisect_left(records, (zxid + 1, b""))
 
 
-class _PlanBuilder:
-    """Finds the learner's position in the history and queues all later records (queueCommitted in §9)."""
+def _plan_catch_up(peer_zxid: int, view: SyncView, records: Sequence[Record]) -> SyncPlan:
+    """Plan for a learner that is not ahead of the view, by looking up its position in ``records``."""
+    start, end = view.bounds
+    if not (split := _index_after(records, peer_zxid)):
+        return plan_snapshot(view, SnapshotReason.LOG_UNAVAILABLE)
+    shared_zxid, _ = records[split - 1]
+    # The disk may hold uncommitted proposals, so everything after ``start`` comes from memory.
+    missing = list(records[split : _index_after(records, start)])
+    reached_zxid = missing[-1][0] if missing else peer_zxid
+    has_gap = reached_zxid < start
+    if not has_gap:
+        missing += view.committed[_index_after(view.committed, reached_zxid) :]
 
-    def __init__(self, peer_zxid: int, *, target: int) -> None:
-        self.plan: SyncPlan | None = None
-        self.reached = peer_zxid
-        self._peer_zxid = peer_zxid
-        self._target = target
-
-    def add(self, records: Sequence[Record], zxid_max: int | None = None) -> None:
-        """Queue ``records`` up to ``zxid_max``; ``plan`` stays ``None`` if the learner's position is not among them.
-
-        There may be hundreds of thousands, and this blocks the event loop, so it uses bisection and slices.
-        """
-        position = _index_after(records, self._peer_zxid - 1)
-        end = len(records) if zxid_max is None else _index_after(records, zxid_max)
-        if position >= end:
-            return
-        plan = self.plan = self.plan or self._start_at(
-            records[position][0], records[position - 1][0] if position else -1
-        )
-        if plan is not None:
-            plan.proposals += records[_index_after(records, self.reached) : end]
-            plan.current = self.reached = records[end - 1][0]
-
-    def _start_at(self, zxid: int, before: int) -> SyncPlan | None:
-        """Start the plan at ``zxid``, the first record not below the learner's last; ``None`` if no mode applies."""
-        if zxid == self._peer_zxid or _is_epoch_start(self._peer_zxid):
-            return self._new_plan("DIFF", self._target)
-        if zxid_epoch(zxid) == zxid_epoch(self._peer_zxid) and before != -1:
-            return self._new_plan("TRUNC", before)
-        # The learner's last transaction may be from an epoch that is not in this history.
-        return None
-
-    def _new_plan(self, mode: Literal["DIFF", "TRUNC"], zxid: int) -> SyncPlan:
-        return SyncPlan(mode=mode, zxid=zxid, current=self.reached)
+    if shared_zxid == peer_zxid or (missing and _is_epoch_start(peer_zxid)):
+        plan = SyncPlan(mode="DIFF", zxid=end, current=end, proposals=missing)
+    elif missing and zxid_epoch(missing[0][0]) == zxid_epoch(peer_zxid):
+        plan = SyncPlan(mode="TRUNC", zxid=shared_zxid, current=end, proposals=missing)
+    else:  # The learner's log need not contain ``shared_zxid``, so a truncation could leave it incomplete.
+        return plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
+    return plan_snapshot(view, SnapshotReason.GAP) if has_gap else plan
 
 
 class SyncThrottle:
