@@ -90,9 +90,17 @@ def test_a_replaced_leader_must_not_expire_a_session_that_has_seen_nothing() -> 
 def test_accepts_expiry_of_partitioned_client() -> None:
     story = over(20.0, 20.5)
     sessions.check_sessions_survive(story.history, quiet=((0.0, 18.0), (19.0, math.inf)))
-    story.now = 19.0
+    story.now = 20.0 - TIMEOUT_MS / 1000
     story.history.part("client-a")
     sessions.check_sessions_survive(story.history, quiet=ALWAYS)
+
+
+def test_detects_expiry_soon_after_a_client_was_isolated():
+    story = over(20.0, 20.5)
+    story.now = 19.5
+    story.history.part("client-a")
+    with pytest.raises(InvariantViolation, match=TOO_EARLY):
+        sessions.check_sessions_survive(story.history, quiet=ALWAYS)
 
 
 def passes(record: Any, *, at_ms: int, child: bool = False) -> CommittedHistory:

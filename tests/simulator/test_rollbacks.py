@@ -7,13 +7,12 @@ from msgspec.structs import replace
 
 from tests.kit.patches import check_patch, interpreted_only
 from tests.kit.samples import sample
+from tests.simulator.mutants.rollbacks import without_acting_on_digests, without_copies, without_term_ids
 from trioquorum.invariants import InvariantViolation
-from trioquorum.peer import history_guard
 from trioquorum.simulator import rollbacks
 from trioquorum.simulator.plan import draw
 from trioquorum.simulator.trace import Trace
 from trioquorum.testing import seeded
-from trioquorum.zab import gaps, standing
 
 pytestmark = pytest.mark.slow
 
@@ -30,21 +29,6 @@ def run_phase(seed, java=(), **settings):
 def test_both_rules_hold(seed):
     counts = run_phase(seed, java=((), (), (1,), (2, 3))[seed % 4])
     assert counts["disks rolled back"] + counts["disks swapped"] >= rollbacks.ROUNDS
-
-
-def without_term_ids(patch):
-    patch.setattr(standing, "terms_differ", lambda *_: False)
-
-
-def without_acting_on_digests(patch):
-    patch.setattr(history_guard.HistoryGuard, "_needs_repair", False)
-
-
-def without_copies(patch):
-    def copy_only_a_known_fork(own, leader_gaps, _):
-        return standing.QuarantinePlan(gaps.fork_zxid(leader_gaps, own.last_zxid))
-
-    patch.setattr(history_guard, "plan_quarantine", copy_only_a_known_fork)
 
 
 REMOVALS = [

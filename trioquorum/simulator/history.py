@@ -221,6 +221,10 @@ class ClientHistory:
         """Whether a call made at ``at_s`` may have been lost because its client was isolated then or soon after."""
         return any(began - ISOLATION_WINDOW_S <= at_s <= ended for began, ended in self._isolations.get(client, ()))
 
+    def reachable_until(self, client: str, since: float, until: float) -> float:
+        """Return the start of this client's first isolation that overlaps an interval, or else the interval's end."""
+        return min([until, *(began for began, ended in self._isolations.get(client, ()) if ended >= since)])
+
     def record_disconnect(self, client: str) -> None:
         """Record that the workload deliberately breaks this client's connections now."""
         self._disconnect_times.setdefault(client, []).append(self._clock())

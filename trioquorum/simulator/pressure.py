@@ -8,9 +8,10 @@ from typing import Final
 
 import trio
 
-from trioquorum.events import Audited, Event, PeerStarted
+from trioquorum.events import Audited, ClientKnown, Event, PeerStarted
 from trioquorum.invariants import invariant
 from trioquorum.simulator.committed_history import CommittedHistory
+from trioquorum.simulator.history import Call, ClientHistory
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.wire.records import Op
@@ -32,31 +33,44 @@ class AuditChecker:
 
     def __init__(self) -> None:
         self._logged = Counter[tuple[int, str]]()
-        self._starts = Counter[int]()
+        self._connected_at: dict[int, dict[int, float]] = {}  # by peer and session, since the peer's last start
+        self._interrupted: dict[int, list[tuple[float, float]]] = {}  # by session: from a connect to its peer's restart
 
     def on_event(self, peer: int, event: Event) -> None:
         """Record an event; a callback for ``MemoryEnsemble.subscribe``."""
         if isinstance(event, PeerStarted):
-            self._starts[peer] += 1
+            for session, since in self._connected_at.pop(peer, {}).items():
+                self._interrupted.setdefault(session, []).append((since, trio.current_time()))
+        elif isinstance(event, ClientKnown):
+            self._connected_at.setdefault(peer, {}).setdefault(event.session, trio.current_time())
         elif isinstance(event, Audited):
             fields = dict(field.split("=", 1) for field in event.line.split("\t"))
             if fields["operation"] == "setData" and fields["result"] != "failure":
                 self._logged[int(fields["session"], 16), fields["znode"]] += 1
 
-    def check(self, truth: CommittedHistory) -> None:
-        """Check that each committed setData was logged, unless a peer was restarted and may have lost its records.
+    def check(self, history: ClientHistory, truth: CommittedHistory) -> None:
+        """Check that each committed setData was logged.
+
+        Only the client's own peer logs a write, so an unanswered write is exempt if that peer was restarted
+        (security.md, Keep an audit log).
 
         Raises:
             InvariantViolation: a write has no audit line.
         """
-        if max(self._starts.values(), default=1) > 1:
-            return
+        exempt = {(call.session, call.xid) for call in history.all_calls() if self._was_interrupted(call)}
         txns = (txn for _, txn in truth.txns if txn.header.type == Op.SET_DATA)
         writes = Counter(
-            (it.header.session % 2**64, it.record.path) for it in txns if isinstance(it.record, SetDataTxn)
+            (it.header.session % 2**64, it.record.path)
+            for it in txns
+            if isinstance(it.record, SetDataTxn) and (it.header.session, it.header.cxid) not in exempt
         )
         missing = writes - self._logged
         invariant(not missing, "every committed change is audited", missing=list(missing)[:3])
+
+    def _was_interrupted(self, call: Call) -> bool:
+        """Return whether ``call`` got no reply, and may have gone to a peer that was restarted afterwards."""
+        spans = self._interrupted.get(call.session, ())
+        return call.unknown and any(since <= call.began_at <= until for since, until in spans)
 
 
 async def check_full_leader_hands_over(nemesis: Nemesis) -> None:

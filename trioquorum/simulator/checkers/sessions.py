@@ -195,9 +195,11 @@ def _check_end(
     still: Sequence[Span],
 ) -> None:
     timeout_s = record.timeout_ms / 1000
+    # An isolated client notices the loss of its connection only later.
+    lost_at = history.reachable_until(record.client, lost_at - timeout_s, lost_at)
     heard = any(begin <= max(lost_at - timeout_s, 0.0) and told_at <= end for begin, end in quiet)
-    if not heard or history.was_isolated(record.client, lost_at):
-        return
+    if not heard:
+        return  # A fault may have kept its heartbeats from the leader (guarantees.md, Sessions).
     silent_s = told_at - lost_at - sum(max(min(told_at, end) - max(lost_at, begin), 0.0) for begin, end in still)
     invariant(
         silent_s >= SURVIVAL_SHARE * timeout_s,
