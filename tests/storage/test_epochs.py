@@ -20,18 +20,18 @@ async def epochs(last_zxid: int = 0, **files: str) -> tuple[Epochs, dict[str, st
     ("last_zxid", "files", "accepted", "current"),
     [
         (0, {}, 0, 0),
-        (0x300000003, {}, 3, 3),
-        (0x300000003, {"acceptedEpoch": "5"}, 5, 3),
-        (0x300000003, {"acceptedEpoch": "5\n", "currentEpoch": "4\n"}, 5, 4),
-        (0x300000003, {"currentEpoch": "3"}, 3, 3),
+        (0xB0000004E, {}, 11, 11),
+        (0xB0000004E, {"acceptedEpoch": "13"}, 13, 11),
+        (0xB0000004E, {"acceptedEpoch": "13\n", "currentEpoch": "12\n"}, 13, 12),
+        (0xB0000004E, {"currentEpoch": "11"}, 11, 11),
         # A crash between the new epoch's history and currentEpoch.
-        (0x300000003, {"acceptedEpoch": "3", "currentEpoch": "2"}, 3, 3),
-        (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "2"}, 4, 3),
-        (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "2", "currentEpoch_tmp": "4"}, 4, 4),
-        (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "2", "currentEpoch_tmp": ""}, 4, 3),
-        (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "2", "currentEpoch_tmp": "9"}, 4, 3),
+        (0xB0000004E, {"acceptedEpoch": "11", "currentEpoch": "10"}, 11, 11),
+        (0xB0000004E, {"acceptedEpoch": "12", "currentEpoch": "10"}, 12, 11),
+        (0xB0000004E, {"acceptedEpoch": "12", "currentEpoch": "10", "currentEpoch_tmp": "12"}, 12, 12),
+        (0xB0000004E, {"acceptedEpoch": "12", "currentEpoch": "10", "currentEpoch_tmp": ""}, 12, 11),
+        (0xB0000004E, {"acceptedEpoch": "12", "currentEpoch": "10", "currentEpoch_tmp": "17"}, 12, 11),
         # An unfinished write that nothing depends on.
-        (0x300000003, {"acceptedEpoch": "4", "currentEpoch": "3", "currentEpoch_tmp": "4"}, 4, 3),
+        (0xB0000004E, {"acceptedEpoch": "12", "currentEpoch": "11", "currentEpoch_tmp": "12"}, 12, 11),
     ],
 )
 async def test_load_initializes_epoch_files(last_zxid: int, files: dict[str, str], accepted: int, current: int) -> None:
@@ -44,7 +44,7 @@ async def test_load_initializes_epoch_files(last_zxid: int, files: dict[str, str
 @pytest.mark.parametrize(
     ("last_zxid", "files", "message"),
     [
-        (0x300000003, {"acceptedEpoch": "2", "currentEpoch": "2"}, "the database is at epoch 3"),
+        (0xB0000004E, {"acceptedEpoch": "10", "currentEpoch": "10"}, "the database is at epoch 11"),
         (0x100000003, {"acceptedEpoch": "2", "currentEpoch": "3"}, "acceptedEpoch is 2 but currentEpoch is 3"),
         (0x100000003, {"currentEpoch": "3"}, "acceptedEpoch is 1 but currentEpoch is 3"),
         (0, {"acceptedEpoch": ""}, "acceptedEpoch contains b''"),

@@ -279,27 +279,20 @@ def test_quota_check_order_in_create_and_set_data() -> None:
     assert scene.set("/a", b"", version=7) == Code.BADVERSION
 
 
-def test_quota_check_in_multi_uses_pending_data() -> None:
+@pytest.mark.parametrize("first", [3, 40])
+@pytest.mark.parametrize("growth", [0, 40, 41])
+def test_quota_check_in_multi_uses_pending_data(first: int, growth: int) -> None:
     """A part is checked against the data that earlier parts set, but the growth of several parts is not
     summed (§15).
     """
     scene = Scene()
-    scene.create("/a")
-    scene.quota("/a", b"count=-1,bytes=-1=;byteHardLimit=5")
-
-    def parts(first: bytes, second: bytes) -> list[int]:
-        txn = scene.server.prepare(
-            scene.client,
-            Op.MULTI,
-            multi((Op.CREATE, create("/a/b", first)), (Op.SET_DATA, set_data("/a/b", second))),
-        )
-        return codes(txn.record)
-
-    assert parts(b"12345", b"54321") == [1, 1]
-    scene.server.prep.clear()
-    assert parts(b"1", b"1234567") == [1, Code.QUOTAEXCEEDED]
-    assert scene.stats("/a") == b"count=1,bytes=0"
-    assert not scene.server.prep.checks.pending.proposed("/a/b")
+    scene.create("/jobs")
+    scene.quota("/jobs", b"count=-1,bytes=-1=;byteHardLimit=40")
+    path, fits = "/jobs/next", growth <= 40
+    request = multi((Op.CREATE, create(path, bytes(first))), (Op.SET_DATA, set_data(path, bytes(first + growth))))
+    assert codes(scene.server.prepare(scene.client, Op.MULTI, request).record) == [1, 1 if fits else Code.QUOTAEXCEEDED]
+    assert scene.stats("/jobs") == b"count=1,bytes=0"
+    assert bool(scene.server.prep.checks.pending.proposed(path)) is fits
 
 
 def test_quota_rejection_is_error_transaction() -> None:

@@ -159,12 +159,12 @@ async def test_non_incremental_reconfig_replaces_members(autojump_clock: MockClo
 
 async def test_add_and_remove_groups(autojump_clock: MockClock) -> None:
     """Groups are changed by a full reconfig; incremental changes are allowed only without groups."""
-    grouped = [*(server_line(peer) for peer in range(1, 6)), "group.1=1:2", "group.2=3:4:5"]
+    grouped = [*(server_line(peer) for peer in range(1, 6)), "group.1=1:4", "group.2=2:5", "group.3=3"]
     async with open_ensemble(MemoryNetwork(), peers=5, settings=SETTINGS) as ensemble:
         await ensemble.wait_serving()
         async with operator(ensemble) as client:
             text, _ = await client.reconfig(new_members=[*grouped, *(f"weight.{peer}=1" for peer in range(1, 6))])
-            assert "group.2=3:4:5" in text
+            assert "group.2=2:5" in text
             assert await refused(client, leaving=[5]) is Code.BADARGUMENTS
             await client.create("/a")
             await client.reconfig(new_members=[server_line(peer) for peer in range(1, 6)])

@@ -73,22 +73,23 @@ async def test_leader_elected_by_forged_votes_steps_down(autojump_clock: MockClo
         assert ensemble.safety.leaders == {1: leader}
 
 
-async def test_leader_outside_peer_view_does_not_disrupt_quorum(autojump_clock: MockClock) -> None:
-    """Peer 1 is configured with only peers 1 and 2, but 3 leads. The others keep serving, and peer 1 learns of 3."""
-    async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
-        peer = ensemble.peers[1]
+@pytest.mark.parametrize("outdated", [2, 4])
+async def test_leader_outside_peer_view_does_not_disrupt_quorum(outdated: int, autojump_clock: MockClock) -> None:
+    """One peer's list lacks peer 5, which leads. The others keep serving, and that peer learns of the leader."""
+    async with open_ensemble(MemoryNetwork(), peers=5, start=False) as ensemble:
+        peer = ensemble.peers[outdated]
         whole = peer.config
-        peer.config = msgspec.structs.replace(whole, peers=whole.peers[:2])
+        peer.config = msgspec.structs.replace(whole, peers=whole.peers[:-1])
         await ensemble.start()
         # A new ensemble waits one tick for a missing voter.
-        assert await ensemble.wait_serving(2, 3, within_s=1 + whole.tick_time_ms / 1000) == 3
-        assert await ensemble.wait_serving() == 3
+        assert await ensemble.wait_serving(*others(ensemble, outdated), within_s=1 + whole.tick_time_ms / 1000) == 5
+        assert await ensemble.wait_serving() == 5
         await ensemble.stop()
         await ensemble.start()
         await ensemble.wait_serving()
-        await ensemble.stop(1)
+        await ensemble.stop(outdated)
         peer.config = whole
-        await ensemble.start(1)
+        await ensemble.start(outdated)
         await ensemble.wait_serving()
 
 

@@ -66,16 +66,16 @@ async def test_handshake_with_fresh_leader(autojump_clock: MockClock) -> None:
         assert epochs(ensemble) == (1, 1)
 
 
-async def test_up_to_date_follower_gets_empty_diff(autojump_clock: MockClock) -> None:
-    """The leader's accepted epoch moves when it proposes the new one, its current epoch when a quorum accepted that."""
-    async with leader("1.1", "1.2", accepted=1) as (ensemble, raw):
-        info = await introduce(raw, FOLLOWER, accepted_epoch=1)
-        assert info.zxid == zx("2.0")
-        assert epochs(ensemble) == (2, 1)
-        await ack_epoch(raw, zx("1.2"), 1)
-        await raw.take(P.DIFF, zx("1.2"))
-        await raw.take(P.NEWLEADER, zx("2.0"))
-        assert epochs(ensemble) == (2, 2)
+@pytest.mark.parametrize("history", [("6.1",), ("4.1", "4.2", "4.3", "6.1", "6.2", "6.3")])
+async def test_up_to_date_follower_gets_empty_diff(history, autojump_clock: MockClock) -> None:
+    """The histories are equal, although both peers have since accepted different epochs that were never established."""
+    async with leader(*history, accepted=9) as (ensemble, raw):
+        await introduce(raw, FOLLOWER, accepted_epoch=7)
+        before_quorum = epochs(ensemble)
+        await ack_epoch(raw, zx(history[-1]), 6)
+        await raw.take(P.DIFF, zx(history[-1]))
+        await raw.take(P.NEWLEADER, 10 << 32)
+        assert (before_quorum, epochs(ensemble)) == ((10, 6), (10, 10))
 
 
 @pytest.mark.parametrize(("accepted", "new"), [(3, 7), (6, 7), (7, 8), (413, 414)])
@@ -115,21 +115,19 @@ async def test_leader_steps_down_without_ackepoch_quorum(autojump_clock: MockClo
 
 
 async def test_follower_that_pings_but_never_acks_is_dropped(autojump_clock: MockClock) -> None:
-    """Proposals wait for the follower, so it is dropped within 2 · syncLimit + 2 pings."""
+    """The follower stops acknowledging but still answers heartbeats, so it is dropped within a tick after syncLimit."""
     async with leader() as (ensemble, raw):
-        await introduce(raw, FOLLOWER)
-        await ack_epoch(raw, 0, 0)
-        await raw.take(P.DIFF)
-        await raw.take(P.NEWLEADER)
-        await raw.send(P.ACK, zx("1.0"))
-        await raw.take(P.UPTODATE)
+        await follow(raw)
         client = await RawClient.dial(ensemble, LEADER)
         await client.ask_session()
-        await raw.take(P.PROPOSAL, zx("1.1"))
-        pings = await answer_pings(raw)
-        assert SYNC_LIMIT_TICKS < pings <= 2 * SYNC_LIMIT_TICKS + 2
-        [left] = [it.event for it in ensemble.trace if isinstance(it.event, LearnerLeft)]
-        assert (left.learner, left.reason) == (FOLLOWER, "did not acknowledge a proposal for 5 ticks")
+        await raw.send(P.ACK, (await raw.until(P.PROPOSAL)).zxid)
+        await client.session_granted()
+        await client.send(create(1, "/unacknowledged"))
+        await raw.until(P.PROPOSAL)
+        proposed_at = trio.current_time()
+        assert await answer_pings(raw) > SYNC_LIMIT_TICKS
+        assert SYNC_LIMIT_TICKS <= (trio.current_time() - proposed_at) / TICK_S <= SYNC_LIMIT_TICKS + 1
+        assert left(ensemble) == ["did not acknowledge a proposal for 5 ticks"]
         await ensemble.wait_until(lambda: ensemble.peers[LEADER].state == "looking")
 
 

@@ -54,8 +54,8 @@ def row(what: str, *shown: str, but: str = "") -> Row:
 ROWS: dict[int, Row] = {
     # Election
     1: row(
-        "the leader goes back to looking once, twice, three times; each time all agree on one that a quorum backs",
-        ELECTION.format("seven_peers"),
+        "the leader fails repeatedly; each time all agree on one that a quorum backs",
+        ELECTION.format("repeated_failover"),
         ELECTION.format("failover"),
     ),
     2: row(
@@ -460,7 +460,7 @@ def test_every_upstream_test_is_mapped_or_exempted() -> None:
 
 
 def test_missing_test_reference_is_detected() -> None:
-    assert exists(ELECTION.format("seven_peers"))
+    assert exists(ELECTION.format("repeated_failover"))
     assert not exists(ELECTION.format("eight_peers"))
     assert not exists(CASES + "test_nothing")
     assert not exists("nowhere/test_cases.py::test_script")
