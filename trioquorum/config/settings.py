@@ -70,8 +70,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The heartbeat timeout between the leader and a learner.
 
     If all voters run trioquorum, it is also the initial timeout for a new leader and its followers to connect.
-    Followers then also replace a silent leader sooner, after 2.5 seconds by default: they wait until its heartbeat is
-    overdue, probe it, and wait for an eighth of this timeout. Each of the two waits lasts at least 1.25 seconds.
+    Followers then also replace a silent leader sooner, and a higher value delays that too.
     """
 
     min_session_timeout_ms: int = 0
