@@ -18,7 +18,8 @@ import trio
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
 from trioquorum.peer.clients.parked import ParkedClients
 from trioquorum.peer.clients.slices import run_slices
-from trioquorum.pipeline.service import ReadOnlyService, Service
+from trioquorum.pipeline.read_only import ReadOnlyService
+from trioquorum.pipeline.service import Service
 from trioquorum.server.client_ports import ClientPorts, drop_leftover_watches, drop_stale_requests
 from trioquorum.zab.parking import Reason
 
