@@ -83,8 +83,8 @@ class LearnerHandler:
     """Serves one learner from its first packet until its link closes.
 
     A ``participant`` receives proposals, like a follower. If ``commits_early`` is set, the learner can commit without
-    COMMIT (§27). ``owner`` is the owner of its clients' sessions. Its last frame arrived in ``received_tick``, and it
-    accepts frames of up to ``frame_bytes_max`` bytes.
+    COMMIT (§27). ``owner`` is the owner of its clients' sessions. Its last frame arrived in ``received_half_tick``,
+    and it accepts frames of up to ``frame_bytes_max`` bytes.
     """
 
     def __init__(self, link: Link, master: LearnerMaster, port: LearnerPort) -> None:
@@ -109,7 +109,7 @@ class LearnerHandler:
         self.moves_seen: tuple[int, int] | None = None
         """The learner's previous epoch, and the number of moves that it has seen in it; ``None`` if unknown."""
         self.keeps_connections = False
-        self.received_tick = 0
+        self.received_half_tick = 0
         self.frame_bytes_max = master.context.config.limits.link_frame_bytes_max
         self._receiver: LearnerReceiver | None = None  # set while the learner serves
         self._sent_frame_limit = False  # the learner sent its frame limit, and expects ours
@@ -159,12 +159,12 @@ class LearnerHandler:
             self._receiver.superseded = True
         self.disconnect("the learner reconnected on a new link")
 
-    def silent_ticks(self, tick: int) -> int:
-        """Return the number of ticks since the learner's last frame. Call this once at the start of each tick."""
+    def silent_half_ticks(self, half_ticks: int) -> int:
+        """Return the half ticks since the learner's last frame. Call this whenever the master's count advances."""
         if self._receiver is not None and self._receiver.received:
             self._receiver.received = False
-            self.received_tick = tick - 1
-        return tick - self.received_tick
+            self.received_half_tick = half_ticks - 1
+        return half_ticks - self.received_half_tick
 
     def ping(self, last_proposed: int, *, refuses_writes: bool) -> None:
         """Send a heartbeat, which also requests the touched sessions, once the learner has been sent its history.
@@ -447,13 +447,12 @@ class LearnerPort:
 class LearnerMaster(Protocol):
     """The peer that learners connect to: the leader or an observer master.
 
-    ``first_packet_types`` are the packets that may open a link, and ``tick`` advances while it serves. A ``LinkClosed``
-    or ``PeerProtocolError`` from any method closes only that learner's link.
+    ``first_packet_types`` are the packets that may open a link. A ``LinkClosed`` or ``PeerProtocolError`` from any
+    method closes only that learner's link.
     """
 
     context: PeerContext
     first_packet_types: frozenset[PacketType]
-    tick: int
     init_limit_s: float
     history_limit_s: float
 

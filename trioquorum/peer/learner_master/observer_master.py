@@ -44,7 +44,7 @@ class ObserverMaster:
         limits = context.config.limits
         retained_max = limits.queue_limit_for_max_frames(limits.observer_master_bytes_max)
         self.feed = service.feed = ObserverFeed(service, retained_max)
-        self.tick = 0
+        self._half_ticks = 0
         self.init_limit_s = context.config.init_limit_ticks * context.config.tick_time_ms / 1000
         self.history_limit_s = 10 * self.init_limit_s
         self._epoch = epoch
@@ -85,10 +85,10 @@ class ObserverMaster:
             await trio.sleep(half_tick_s)
             self._ping()
             await trio.sleep(half_tick_s)
-            self.tick += 1
+            self._half_ticks += 2
             self._ping()
             for handler in list(self.port.handlers.values()):
-                if handler.silent_ticks(self.tick) > sync_limit and handler.synced:
+                if handler.silent_half_ticks(self._half_ticks) > 2 * sync_limit and handler.synced:
                     handler.disconnect(f"no heartbeat for {sync_limit} ticks (syncLimit)")
 
     # Handshake and synchronization
@@ -133,7 +133,7 @@ class ObserverMaster:
         await trio.lowlevel.checkpoint()
         if zxid != epoch_start_zxid(self._epoch):
             raise PeerProtocolError(f"observer {handler.sid} acknowledged {zxid:#x} in epoch {self._epoch}")
-        handler.received_tick = self.tick
+        handler.received_half_tick = self._half_ticks
 
     # Packets from observers
 
