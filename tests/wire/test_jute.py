@@ -13,7 +13,7 @@ from trioquorum.wire import records, txn
 from trioquorum.wire.fields import decode_buffer, decode_text, encode_buffer, encode_text
 from trioquorum.wire.jute import Record
 
-INTEGERS = {"b": 8, "i": 32, "q": 64}
+INTEGERS = {"i": 32, "q": 64}
 TEXTS = st.text(st.characters(exclude_categories=["Cs"]))
 
 

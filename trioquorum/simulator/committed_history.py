@@ -99,9 +99,7 @@ class CommittedHistory:
         lifetime = self.lifetimes.get(header.session)
         if header.type == Op.CREATE_SESSION:
             timeout_ms = self.model.sessions[header.session]
-            self.lifetimes[header.session] = SessionLifetime(
-                header.session, timeout_ms, header.zxid, header.time_ms, header.time_ms
-            )
+            self.lifetimes[header.session] = SessionLifetime(header.session, timeout_ms, header.zxid, header.time_ms)
         elif header.type == Op.CLOSE_SESSION and lifetime is not None and lifetime.closed is None:
             self.ends.add(header.zxid)
             lifetime.closed, lifetime.closed_ms, lifetime.expired = header.zxid, header.time_ms, header.cxid == 0
@@ -121,7 +119,6 @@ class SessionLifetime(msgspec.Struct):
     session: int
     timeout_ms: int
     created: int
-    created_ms: int
     last_ms: int
     closed: int | None = None
     closed_ms: int = 0

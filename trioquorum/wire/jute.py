@@ -15,7 +15,6 @@ import msgspec
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.fields import NULL, decode_str, encode_buffer, encode_text, reject_length
 
-Byte = Annotated[int, "b"]
 Int = Annotated[int, "i"]
 Long = Annotated[int, "q"]
 Bool = Annotated[bool, "?"]

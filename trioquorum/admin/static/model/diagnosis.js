@@ -2,7 +2,7 @@
 import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
 import { lasted, peersText, timeText } from "./words.js";
 
-const LEARNS = new Set(["following", "observing"]);
+export const LEARNS = new Set(["following", "observing"]);
 const JOIN_MS = 5000; // a peer joins a reachable leader much sooner than this
 const HANGING_FLUSH_MS = 2000; // the same threshold as in `trioquorum status`
 

@@ -1,9 +1,7 @@
 // The health of the whole ensemble: healthy, degraded, down or unknown, the reason, and what to do. Pure.
-import { degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf } from "./diagnosis.js";
+import { LEARNS, degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf } from "./diagnosis.js";
 import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
 import { peersText, timeText } from "./words.js";
-
-const LEARNS = new Set(["following", "observing"]);
 
 /** @typedef {{level: "healthy" | "degraded" | "down" | "unknown", reason: string, remedy: string}} Health
  * Commands in `remedy` are in backticks. */

@@ -1,7 +1,7 @@
 // DOM helpers that never parse HTML, so that text from peers cannot inject markup.
 
 const SVG = "http://www.w3.org/2000/svg";
-const COLOURS = 7;
+export const COLOURS = 7;
 const REVOKE_MS = 1000;
 
 /** An HTML element with attributes (true: present, false or null: absent) and children. */

@@ -1,5 +1,5 @@
 // The history bar: scrubbing through the last minutes, replaying an election, saving and opening recordings.
-import { button, clock, el } from "./dom.js";
+import { button, clock, download, el } from "./dom.js";
 import { Player, SPEEDS } from "./player.js";
 import { Timeline } from "./timeline.js";
 import { read, written } from "../model/recording.js";
@@ -9,7 +9,6 @@ const RENDER_MS = 100;
 const AGAIN_MS = 2000;
 const KEYS_MS = { ArrowLeft: -1000, ArrowRight: 1000, PageUp: 10000, PageDown: -10000 };
 const FINE_MS = 10; // a step with Shift
-const REVOKE_MS = 1000;
 
 /** The bar; it drives the shown time of the model. */
 export function mount(root, context) {
@@ -127,10 +126,7 @@ function speedIs(select, times) {
 
 function saved(model) {
   const at = new Date().toISOString();
-  const address = URL.createObjectURL(new Blob(written(model, `live, ${at}`), { type: "application/octet-stream" }));
-  const link = el("a", { href: address, download: `trioquorum-${at.replaceAll(":", "")}.rec` });
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(address), REVOKE_MS);
+  download(`trioquorum-${at.replaceAll(":", "")}.rec`, written(model, `live, ${at}`));
 }
 
 /** Show a recording instead of the live ensemble; an invalid file changes nothing. */

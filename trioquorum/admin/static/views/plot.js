@@ -1,11 +1,10 @@
 // One chart on a canvas: one line per peer, distinguished by colour, dashes and its number in the right margin.
-import { clock, dash, el } from "./dom.js";
+import { COLOURS, clock, dash, el } from "./dom.js";
 import { who } from "./event_text.js";
 
 export const GAP_MS = 3000; // samples farther apart than this are not joined
 const PAD = { left: 44, right: 22, top: 14, bottom: 18 };
 const BAND = 9; // height of the band that shows the leader
-const COLOURS = 7;
 const HEADROOM = 1.15;
 const LETTERS = 11; // minimum distance in pixels between two labels
 const FONT = "11px system-ui, sans-serif";
