@@ -1,12 +1,18 @@
-"""The epoch in which a standalone server starts, and what it records in ``origin`` before it serves."""
+"""The epoch in which a standalone server starts, what it records in ``origin``, and which sessions it resumes."""
+
+from contextlib import aclosing
 
 import pytest
 
+from tests.kit.frame_client import Raw, session, slow_disks
+from tests.kit.raw_clients import connect_frame, create
 from tests.protocol.recovery.disks import files_of, unchecked_ensemble
-from trioquorum.events import Established
+from tests.simulator.kit import events_of
+from trioquorum.events import Established, SessionExpired
 from trioquorum.storage.epochs import Epochs
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.provenance import Origin
+from trioquorum.wire.records import ConnectResponse
 from trioquorum.wire.zxid import epoch_start_zxid
 
 
@@ -78,3 +84,45 @@ async def test_epoch_and_skipped_zxids_are_durable_before_the_server_serves(auto
     assert not origin.rolled_back
     gaps = [(gap.after, gap.before, gap.rollback) for gap in origin.gaps]
     assert gaps == ([(last_zxid, epoch_start_zxid(epoch), is_rollback)] if epoch else [])
+
+
+async def is_resumed(ensemble, old, seen_zxid=0):
+    """Reconnect the session of ``old``. Return whether it is alive, or None if the server closes without a response."""
+    async with aclosing(await Raw.dial(ensemble, 1)) as new:
+        await new.send(connect_frame(old.timeout_ms, old.session, old.password, seen_zxid))
+        response = await new.receive()
+        return response and ConnectResponse.decode_from(response, 4)[0].session == old.session
+
+
+@pytest.mark.parametrize("loses_write", [True, False])
+async def test_crash_without_force_sync_ends_only_sessions_that_saw_lost_writes(loses_write, autojump_clock):
+    async with unchecked_ensemble(1, alone=True) as ensemble:
+        await ensemble.start()
+        peer = ensemble.peers[await ensemble.wait_serving()]
+        async with session(ensemble, 1) as old:
+            await peer.database.completeness.record_force_sync(force_sync=False)  # Only a real disk has that setting.
+            flushed = files_of(peer)
+            await old.send(create(1, "/seen"))
+            seen_zxid = (await old.reply()).zxid
+        await ensemble.crash(1)
+        if loses_write:
+            peer.disk = MemoryDisk(flushed)
+        for _ in range(2):
+            await ensemble.start()
+            async with ensemble.client() as client:
+                _, stat = await client.create2("/other", sequence=True)
+            assert stat.czxid > seen_zxid
+            assert await is_resumed(ensemble, old, seen_zxid) is not loses_write
+            await ensemble.stop()
+
+
+async def test_expiry_is_reported_only_after_its_commit(autojump_clock):
+    async with unchecked_ensemble(1, alone=True) as ensemble:
+        await ensemble.start()
+        await ensemble.wait_serving()
+        async with session(ensemble, 1, timeout_ms=4000) as old:
+            slow_disks(ensemble, 3)
+        await ensemble.wait_until(lambda: events_of(ensemble, SessionExpired))
+        assert await is_resumed(ensemble, old) is None
+        assert old.session not in ensemble.peers[1].database.tree.sessions
+        assert await is_resumed(ensemble, old) is False
