@@ -28,6 +28,7 @@ from tests.protocol.recovery.disks import (
     without_newest,
 )
 from tests.protocol.recovery.kit import damaged, origin
+from tests.simulator.kit import events_of
 from tests.storage.kit import E1, E2, directory, load, tree_of
 from trioquorum import events
 from trioquorum.config import Settings
@@ -517,6 +518,26 @@ def test_every_remedy_has_a_case():
     with_own_test |= {Remedy.MOVE_LOGS, Remedy.SEPARATE_LOGS}
     with_own_test |= {Remedy.TRUNCATE_TORN_FLUSH}  # tests/storage/test_torn_flush.py follows it.
     assert covered | with_own_test >= set(Remedy)
+
+
+def test_backup_of_an_observer_recovers_the_data_of_a_sole_voter():
+    async def scenario():
+        async with unchecked_ensemble(1, observers=1) as ensemble:
+            voter, observer = ensemble.peers.values()
+            await ensemble.start()
+            written = set((await serve(ensemble)).nodes)
+            await ensemble.crash(voter.id)
+            voter.disk = MemoryDisk()
+            await ensemble.start(voter.id)
+            await ensemble.wait_until(lambda: events_of(ensemble, events.HistoryKept))
+            assert "observer is right, restore a backup" in events_of(ensemble, events.HistoryKept)[0].event.remedy
+            await ensemble.stop()
+            backup = await restored(files_of(observer))
+            voter.disk, observer.disk = MemoryDisk(backup), MemoryDisk(backup)
+            await ensemble.start()
+            assert set((await serve(ensemble)).nodes) > written
+
+    run(0, scenario)
 
 
 def test_recover_after_a_volume_rollback_issues_no_zxid_again():
