@@ -1,65 +1,18 @@
-"""Curator's locks, semaphores and elections are mutually exclusive with ours on the same path.
+"""Curator's locks, semaphores and elections are mutually exclusive with ours on the same path."""
 
-``CURATOR_JARS`` names a directory with Curator and its dependencies; ``curator/pom.xml`` explains how to fill it.
-"""
-
-import os
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 import trio
 
 from tests.client.recipe_kinds import admitted_beside
-from tests.kit.launcher import SMALL_JVM
+from tests.compatibility.interop.curator_locks import NEEDS_CURATOR, PATH, Curator, classes as classes
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.recipes import Election, Lock, ReadWriteLock, Semaphore
 from trioquorum.errors import TimedOut
 from trioquorum.testing import ZooKeeper
 
-JARS = os.environ.get("CURATOR_JARS")
-SOURCE = Path(__file__).parent / "curator/Locks.java"
-PATH = "/shared"
-
-pytestmark = [
-    pytest.mark.realtime,
-    pytest.mark.skipif(shutil.which("javac") is None, reason="no JDK (Debian: default-jdk-headless)"),
-    pytest.mark.skipif(JARS is None, reason="CURATOR_JARS names no folder with Curator"),
-]
-
-
-@pytest.fixture(scope="module")
-def classes(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Compile ``SOURCE`` once for all tests, and return the directory of its classes."""
-    directory = tmp_path_factory.mktemp("classes")
-    options = [*(f"-J{option}" for option in SMALL_JVM), "-proc:none", "-cp", f"{JARS}/*", "-d", str(directory)]
-    subprocess.run(["javac", *options, str(SOURCE)], check=True)
-    return directory
-
-
-class Curator:
-    """Curator's lock in a process of its own."""
-
-    def __init__(self, classes: Path, hosts: str, kind: str, log: Path) -> None:
-        command = ["java", *SMALL_JVM, "-cp", f"{classes}:{JARS}/*", SOURCE.stem, hosts, PATH, kind]
-        with log.open("w") as errors:
-            self.process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, bufsize=1
-            )
-
-    async def ask(self, line: str) -> str:
-        return await trio.to_thread.run_sync(self._ask, line)
-
-    def _ask(self, line: str) -> str:
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.write(f"{line}\n")
-        return self.process.stdout.readline().strip()
-
-    def stop(self) -> None:
-        self.process.communicate(timeout=30)
-
+pytestmark = [pytest.mark.realtime, NEEDS_CURATOR]
 
 OURS = {
     "lock": lambda client: Lock(client, PATH, names="curator").held,
