@@ -68,6 +68,15 @@ def test_plans_keep_connections_on_all_peers_on_some_or_on_none():
     assert keeping_peers[3] > 200
 
 
+def test_one_plan_in_ten_is_standalone_and_loses_connections():
+    for first in range(0, 300, 10):
+        plans = [plan for seed in range(first, first + 10) if (plan := draw(seed, WORKLOADS)).alone]
+        assert plans
+        for plan in plans:
+            assert (plan.peers, plan.observers, plan.java, plan.reconfigures) == (1, 0, (), False)
+            assert {fault.kind for fault in plan.faults} >= {"abandon", "interrupt", "break_links", "torn_link"}
+
+
 def test_plan_json_round_trip() -> None:
     plan = draw(7, WORKLOADS)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan

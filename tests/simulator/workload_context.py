@@ -24,6 +24,7 @@ class EnsembleScene:
     """A workload context in which each client connects from a network node with its own name."""
 
     quotas_enforced = False
+    has_local_sessions = False
     has_java = False
 
     def __init__(self, ensemble: MemoryEnsemble, network: MemoryNetwork, seed: int, pause_s: float = 0.1) -> None:

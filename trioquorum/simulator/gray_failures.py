@@ -25,7 +25,7 @@ import trio
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event
 from trioquorum.invariants import InvariantViolation, invariant
-from trioquorum.simulator.nemesis import FaultInjected, Nemesis
+from trioquorum.simulator.nemesis import FaultInjected, Nemesis, find_leader
 from trioquorum.simulator.plan import CLIENTS
 from trioquorum.zab.leader_placement import IMPROVEMENT_FACTOR, delay_limit
 from trioquorum.zab.quorum import QuorumConfig
@@ -132,8 +132,7 @@ class ProgressMonitor:
         plan = nemesis.plan
         self._nemesis = nemesis
         # The bound is promised for trioquorum voters with a fixed membership (guarantees.md, Availability).
-        simple = not (plan.java or plan.reconfigures or plan.edits_server_lists or "oracle_path" in plan.settings)
-        self._enabled = simple and plan.peers > 1
+        self._enabled = not (plan.java or plan.reconfigures or plan.edits_server_lists)
         self._next_check = 0.0
         self._stalled_since: float | None = None
         self._applied = -1
@@ -192,7 +191,7 @@ class ProgressMonitor:
     def _is_committing(self) -> bool:
         """Whether a leader is followed by a quorum with working disks, and commits its proposals."""
         ensemble = self._nemesis.ensemble
-        leader = ensemble.leader()
+        leader = find_leader(ensemble)
         if leader is None or leader in self._nemesis.frozen:
             return False
         db, term = ensemble.peers[leader].database, ensemble.peers[leader].established
@@ -220,6 +219,8 @@ ELECTION_S: Final = 1.5
 
 async def check(nemesis: Nemesis) -> None:
     """Inject a gray failure into an ensemble of at least three voters, and have a client of each voter write.
+
+    With fewer voters, the quorum needs every voter and every link between them, so there is nothing to inject.
 
     Raises:
         InvariantViolation: no client got a reply for too long.
@@ -289,7 +290,7 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     slowdown = random.Random(f"slow leader/{plan.seed}").choice((_slow_links, _slow_disk, _pause_repeatedly))
     slow_s = PAUSE_S if slowdown is _pause_repeatedly else 2 * delay_limit(tick_s)
     clear = 4 * IMPROVEMENT_FACTOR * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
-    harmless = not plan.reconfigures and all(fault.kind in HARMLESS_FAULTS for fault in plan.faults)
+    harmless = all(fault.kind in HARMLESS_FAULTS for fault in plan.faults)
     if not (clear and harmless and members.contains_quorum(others)):
         return
     nemesis.tell("slow leader", f"{slowdown.__name__.strip('_')}: peer {leader}, {slow_s:g} s")

@@ -39,19 +39,21 @@ SLOW_TICK_SHARE: Final = 0.1
 async def check(
     ensemble: MemoryEnsemble, network: SimulatedNetwork, *, one_way_s: float, flush_s: float, throttled: bool
 ) -> None:
-    """Run all checks if the ensemble tolerates the loss of any one voter.
+    """Run the checks. No progress is required while the working voters are no quorum (guarantees.md, Availability).
 
-    Packets take ``one_way_s``, and flushes ``flush_s``.
+    Packets take ``one_way_s``, and flushes ``flush_s``. ``throttled`` servers may refuse pipelined requests.
 
     Raises:
         InvariantViolation: a check fails.
     """
     leader = await ensemble.wait_serving()
     voters = ensemble.peers[leader].configs[0].voters
-    if not voters.issubset(ensemble.running()) or not all(_is_quorum(ensemble, voters - {sid}) for sid in voters):
+    if not voters.issubset(ensemble.running()):
         return
     await check_restarts_are_quick(ensemble)
-    if len(voters) == 3 and ensemble.peers[leader].config.leader_serves and not throttled:
+    if len(voters) <= 1:
+        return  # The remaining checks need a follower.
+    if ensemble.peers[leader].config.leader_serves and not throttled:
         await check_sync_sees_acknowledged_writes(ensemble, network, one_way_s, flush_s)
     await check_new_link_replaces_old(ensemble, network)
     await check_writes_survive_hung_disk(ensemble, WRITES * HOPS * (one_way_s + flush_s))
@@ -60,7 +62,7 @@ async def check(
 
 
 def _is_quorum(ensemble: MemoryEnsemble, sids: Collection[int]) -> bool:
-    return ensemble.peers[ensemble.running()[0]].configs[0].contains_quorum(sids)
+    return bool(sids) and ensemble.peers[ensemble.running()[0]].configs[0].contains_quorum(sids)
 
 
 @contextmanager
@@ -89,6 +91,8 @@ async def check_writes_survive_hung_disk(ensemble: MemoryEnsemble, usual_s: floa
     if usual_s >= soon_s:
         return
     for hung in (leader, min(voters - {leader})):
+        if not _is_quorum(ensemble, voters - {hung}):
+            continue
         async with ensemble.client(*sorted(voters - {hung})) as client:
             with _hung_disk(ensemble, hung):
                 with trio.move_on_after(soon_s) as timeout:
@@ -106,7 +110,11 @@ async def check_successor_has_working_disk(ensemble: MemoryEnsemble) -> None:
         InvariantViolation: that peer became the successor, or the handover failed.
     """
     leader = await ensemble.wait_serving()
-    hung = max(ensemble.peers[leader].configs[0].voters - {leader})
+    members = ensemble.peers[leader].configs[0]
+    hung = max(members.voters - {leader})
+    healthy = members.voters - {hung}
+    if not (members.contains_quorum(healthy) and any(map(members.weight, healthy - {leader}))):
+        return  # No other voter could lead.
     with _hung_disk(ensemble, hung):
         try:
             successor = await ensemble.peers[leader].leadership.hand_over()
@@ -129,10 +137,12 @@ async def check_restarts_are_quick(ensemble: MemoryEnsemble) -> None:
     init_limit_s = config.init_limit_ticks * config.tick_time_ms / 1000
     if init_limit_s < INIT_LIMIT_S_MIN:
         return
-    for peer in (leader, *sorted(ensemble.peers[leader].configs[0].voters - {leader})):
+    voters = ensemble.peers[leader].configs[0].voters
+    for peer in (leader, *sorted(voters - {leader})):
         await ensemble.peers[peer].leadership.leave()
         await ensemble.stop(peer)
-        await ensemble.wait_serving()
+        if _is_quorum(ensemble, voters - {peer}):
+            await ensemble.wait_serving()
         began = trio.current_time()
         await ensemble.start(peer)
         await ensemble.wait_serving()

@@ -151,7 +151,7 @@ class Nemesis:
         # Usually only the process exits, and its successor still sees the unflushed page cache.
         if self._power_cut_rng.random() < POWER_CUT_SHARE:
             peer.disk = life.disk.crash(0)
-        if peer.id in self.damaged:
+        if peer.id in self.damaged and all(config.voters - {peer.id} for config in peer.configs):
             # Like an operator, wipe a peer that refuses to start: the others have all the data.
             peer.disk = self.new_disk(peer.id)
             self.allow_empty_disk_vote(peer.id)
@@ -297,6 +297,12 @@ class FaultInjected(Event, frozen=True, tag="struck"):
     level = "warning"
     fault: str
     what: str
+
+
+def find_leader(ensemble: MemoryEnsemble) -> int | None:
+    """Return the server that orders writes, if any: the newest leader, or a serving standalone server."""
+    term = ensemble.peers[1].established
+    return term.leader if term is not None and term.role == "standalone" else ensemble.leader()
 
 
 def chosen(items: Sequence[T], share: float) -> T:

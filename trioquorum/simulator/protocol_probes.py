@@ -195,7 +195,7 @@ _CLOSE_TWICE: Final = (Op.CLOSE_SESSION, Op.CLOSE_SESSION)
 async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = False) -> None:
     """Probe every peer of an idle ensemble that has no sessions. ``alone``: the peer is a standalone server.
 
-    If requests are ``throttled``, none are pipelined.
+    ``throttled`` servers refuse requests that wait too long (client-protocol §18), so they get no pipelined ones.
 
     Raises:
         InvariantViolation: a reply is wrong.
@@ -234,7 +234,7 @@ async def check(ensemble: MemoryEnsemble, *, alone: bool, throttled: bool = Fals
         await _check_four_letter_words(ensemble, max(terms))
     _check_same_config(ensemble, terms)
     await _check_sasl_login(ensemble)
-    if not alone:
+    if not alone:  # A standalone server has no membership to change.
         await _check_reconfig_needs_auth(ensemble)
 
 

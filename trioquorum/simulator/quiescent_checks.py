@@ -196,8 +196,8 @@ async def check_handover(ensemble: MemoryEnsemble, *, answer_s: float, retries: 
         return
     members = ensemble.peers[leader].configs[0]
     voters = members.voters
-    if members.hierarchical and not any(members.weight(peer) for peer in voters - {leader}):
-        return  # A voter of weight 0 never leads (quorum-protocol §20).
+    if not any(members.weight(peer) for peer in voters - {leader}):
+        return  # There is no successor. A voter of weight 0 never leads (quorum-protocol §20).
     elected: list[int] = []
     stop = ensemble.subscribe(lambda peer, event: elected.append(peer) if isinstance(event, Elected) else None)
     log = ensemble.peers[leader].database.log

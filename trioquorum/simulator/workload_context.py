@@ -79,6 +79,11 @@ class SimulatedWorkloadContext:
         return self._run.plan.settings.get("quotas_enforced") is True
 
     @property
+    def has_local_sessions(self) -> bool:
+        """Whether sessions begin as local ones."""
+        return self._run.plan.has_local_sessions
+
+    @property
     def has_java(self) -> bool:
         """Whether some peers emulate ZooKeeper servers."""
         return bool(self._run.plan.java)

@@ -12,6 +12,7 @@ from trioquorum.pipeline import parked_service
 from trioquorum.pipeline.parked_service import ParkedService
 from trioquorum.simulator.faults.connections import Move, Progress
 from trioquorum.tree.apply import Applied
+from trioquorum.tree.sessions import SessionTracker
 from trioquorum.wire.records import Op
 from trioquorum.zab import parking
 from trioquorum.zab.parking import Barrier, Reason
@@ -136,3 +137,26 @@ def reconnected_client_waits_for_no_quorum(patch):
 @directed("the barrier", LATE_WRITE, abandon(Move.UNCOMMITTED))
 def reconnected_client_overtakes_its_own_write(patch):
     patch.setattr(Barrier, "is_reached", lambda self, confirmed_round, applied_zxid: confirmed_round >= self.round)
+
+
+@directed("the barrier", LATE_WRITE, abandon(Move.UNCOMMITTED), keep_connections=False)
+def leader_without_kept_connections_sets_no_barrier(patch):
+    patch.setattr(SessionTracker, "last_write", lambda self, session: 0)
+
+
+@directed("the barrier", LATE_WRITE, abandon(Move.UNCOMMITTED), local_sessions=True, local_sessions_upgrading=True)
+def upgraded_session_gets_no_barrier(patch):
+    patch.setattr(SessionTracker, "last_write", lambda self, session: 0)
+
+
+@mutant(
+    "quorum-protocol §29, the barrier",
+    LATE_WRITE,
+    peers=1,
+    alone=True,
+    faults=(abandon(Move.UNCOMMITTED),),
+    workloads=(),
+    safety_s=4.0,
+)
+def standalone_server_sets_no_barrier(patch):
+    patch.setattr(SessionTracker, "last_write", lambda self, session: 0)

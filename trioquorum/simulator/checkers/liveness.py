@@ -39,18 +39,19 @@ def check(
     one_way_s: float = 0.0,
     request_max: int | None = None,
     short_epochs: bool = False,
+    rollover_s: float = 0.0,
 ) -> None:
     """Check the latency of all calls that began on a live connection after ``calm_since`` and were due by
     ``calm_until``.
 
     ``one_way_s`` is the latency of a message plus a flush. ``request_max`` is the servers' limit on concurrent
     requests, if any. With ``short_epochs`` reconnecting clients may repeatedly exhaust the next epoch, so reconnects
-    have no deadline.
+    have no deadline. ``rollover_s`` is the time for which a call may wait for an exhausted epoch to end.
 
     Raises:
         InvariantViolation: a call was answered late or never, or a client took too long to reconnect.
     """
-    within_s = REPLY_DEADLINE_S + (HOPS + (QUEUED_HOPS / request_max if request_max else 0)) * one_way_s
+    within_s = REPLY_DEADLINE_S + rollover_s + (HOPS + (QUEUED_HOPS / request_max if request_max else 0)) * one_way_s
     back_within_s = math.inf if short_epochs else RECONNECT_DEADLINE_S + HOPS * one_way_s
     for record in history.sessions:
         turns = [it for it in record.seen if isinstance(it, StateChange)]

@@ -6,7 +6,7 @@ against a limit or block other clients, long after any simulated run has ended.
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Any, Final
 
 import trio
@@ -169,10 +169,13 @@ Span = tuple[float, float]
 """A time interval, in seconds on Trio's clock."""
 
 
-def check_sessions_survive(history: ClientHistory, *, quiet: Sequence[Span], still: Sequence[Span] = ()) -> None:
+def check_sessions_survive(
+    history: ClientHistory, *, quiet: Sequence[Span], still: Sequence[Span] = (), local: Container[int] = ()
+) -> None:
     """Check that no session expired too soon after its connection broke.
 
-    ``quiet`` lists the intervals in which all heartbeats could arrive, and ``still`` the pauses of the leader.
+    ``quiet`` lists the intervals in which all heartbeats could arrive, and ``still`` the pauses of the leader. The
+    sessions in ``local`` may end at any reconnect, because only one server knows them (guarantees.md, Sessions).
 
     Raises:
         InvariantViolation: a session expired too early.
@@ -181,7 +184,7 @@ def check_sessions_survive(history: ClientHistory, *, quiet: Sequence[Span], sti
         lost_at = 0.0
         for it in record.seen:
             if isinstance(it, StateChange):
-                if it.state is State.EXPIRED:
+                if it.state is State.EXPIRED and record.session not in local:
                     _check_end(history, record, lost_at, it.at, quiet, still)
                 lost_at = it.at
 
@@ -260,7 +263,9 @@ def check(history: ClientHistory, truth: CommittedHistory, *, clock_slack_ms: in
     for lifetime in truth.lifetimes.values():
         _check_expiry(lifetime, clock_slack_ms)
     for record in history.sessions:
-        if record.session and not truth.local:  # A local session has no transactions (client-protocol §17.9).
+        if record.session and not is_local(
+            record, truth
+        ):  # A local session has no transactions (client-protocol §17.9).
             told = truth.lifetimes.get(record.session)
             invariant(told is not None, "a session that was granted exists", session=record.session)
             assert told is not None
@@ -268,6 +273,12 @@ def check(history: ClientHistory, truth: CommittedHistory, *, clock_slack_ms: in
     for session, paths in truth.model.ephemerals.items():
         lives = session in truth.model.sessions
         invariant(lives, "ephemerals are deleted with their session", session=session, paths=[*paths][:3])
+
+
+def is_local(record: SessionRecord, truth: CommittedHistory) -> bool:
+    """Return whether a session began as a local one, and its client received no reply after an upgrade."""
+    lifetime = truth.lifetimes.get(record.session)
+    return truth.local and (lifetime is None or all((call.zxid or 0) < lifetime.created for call in record.calls))
 
 
 def _check_expiry(lifetime: SessionLifetime, slack_ms: int) -> None:

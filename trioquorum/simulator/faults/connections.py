@@ -2,6 +2,7 @@
 
 Each fault brings its own client, because a workload's client hardly ever leaves a server unnoticed, or is in the middle
 of a login when the leader fails. Its calls are part of the run's history, so the ordinary checkers judge the outcome.
+If the leader is the only running server, the client connects to it, and a restart replaces the leader change.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,7 +17,7 @@ import trio
 
 from trioquorum.client import Client, connect
 from trioquorum.errors import ConnectFailed, LinkClosed, NotHandedOver, RequestFailed
-from trioquorum.simulator.nemesis import Nemesis, chosen
+from trioquorum.simulator.nemesis import Nemesis, chosen, find_leader
 from trioquorum.simulator.plan import Fault
 from trioquorum.testing.network import LINK_FRAME_BYTES_MAX, LinkStream
 from trioquorum.transport import Link
@@ -90,6 +91,10 @@ async def _abandon(scenario: "_Scenario", client: Client, *, move: Move, crashes
     others = [peer for peer in scenario.learners if peer != server and move is not Move.UNCONFIRMED]
     has_read = await scenario.reconnect(client, others[0] if others else leader)
     scenario.nemesis.tell("abandon", f"the client has {'read' if has_read else 'not read'} at peer {scenario.server}")
+    if not scenario.learners:
+        # No other server has the write, so a crash before its flush would hide that the read has missed it.
+        await stream.deliver_held_output()
+        await trio.sleep(RECONNECT_S + scenario.step_s)
     # A further reconnect would tell the next leader that the session has moved.
     scenario.may_dial = False
     await scenario.end_leadership(crashes=crashes)
@@ -135,9 +140,9 @@ async def _interrupt(scenario: "_Scenario", client: Client, *, activity: Activit
 async def _run_scenario(
     nemesis: Nemesis, fault: Fault, variant: str, steps: Callable[["_Scenario", Client], Awaitable[None]]
 ) -> None:
-    """Run ``steps`` for at most the fault's duration, if the ensemble has a leader and a learner."""
-    leader = nemesis.ensemble.leader()
-    if leader is None or len(nemesis.ensemble.running()) < 2:
+    """Run ``steps`` for at most the fault's duration, if the ensemble has a leader."""
+    leader = find_leader(nemesis.ensemble)
+    if leader is None:
         return
     scenario = _Scenario(nemesis, fault, leader)
     nemesis.begin(fault, f"{variant.lower()}: a client of peer {scenario.server}, leader {leader}")
@@ -160,7 +165,7 @@ class _Scenario:
         self.nemesis = nemesis
         self.leader = leader
         self.learners = [peer for peer in nemesis.ensemble.running() if peer != leader]
-        self.server = chosen(self.learners, fault.a)
+        self.server = chosen(self.learners or [leader], fault.a)
         self._name = f"{fault.kind}-{nemesis.counts[fault.kind]}"
         self.node, self.path = f"client-{self._name}", f"/{self._name}"
         self.step_s = STEP_S + STEP_HOPS * (nemesis.plan.delay_s + nemesis.plan.flush_s)
@@ -215,7 +220,7 @@ class _Scenario:
 
     def cut(self, sender: int, *receivers: int) -> None:
         """Block the traffic from one peer to others until the leader changes."""
-        for receiver in receivers:
+        for receiver in (peer for peer in receivers if peer != sender):
             self._cuts.append((self.nemesis.node(sender), self.nemesis.node(receiver)))
             self.nemesis.network.cut_one_way(*self._cuts[-1])
 
@@ -245,8 +250,14 @@ class _Scenario:
         self._cuts, self._slow_disks = [], ()
 
     async def wait_for_next_epoch(self, peer: int) -> None:
-        """Wait until a peer serves in a later epoch, and has had time to resubmit a write."""
-        await self.nemesis.ensemble.wait_until(lambda: self._epoch_of(peer) > self._epoch, float("inf"))
+        """Wait until a peer serves in a later epoch, and has had time to resubmit a write.
+
+        A leader without learners has no successor, so it is restarted instead if it has crashed.
+        """
+        if self.learners:
+            await self.nemesis.ensemble.wait_until(lambda: self._epoch_of(peer) > self._epoch, float("inf"))
+        elif self.has_crashed_leader:
+            await self.nemesis.revive(self.leader, 0.0)
         await trio.sleep(self.step_s)
 
     def _epoch_of(self, peer: int) -> int:
@@ -271,10 +282,11 @@ class _AbandonableStream(LinkStream):
 
     async def deliver_held_output(self) -> bool:
         """Send the delayed bytes, and return whether there were any. The server may have closed the connection."""
-        if self._held:
+        held, self._held = self._held, b""
+        if held:
             with suppress(LinkClosed):
-                await self._link.send(self._held)
-        return bool(self._held)
+                await self._link.send(held)
+        return bool(held)
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
         """Receive bytes until the stream is abandoned."""

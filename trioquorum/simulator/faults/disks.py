@@ -98,7 +98,8 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = 
     configs = _known_configs(nemesis)
     leaves_quorum = all(it.contains_quorum(it.voters - nemesis.damaged - {peer}) for it in configs)
     may_overlap = overlaps and leaves_quorum and peer not in nemesis.damaged
-    if (nemesis.damaged and not may_overlap) or not _is_replicated(nemesis, peer):
+    is_only_voter = not nemesis.changing and all(it.voters <= {peer} for it in configs)
+    if (nemesis.damaged and not may_overlap) or not (is_replicated(nemesis, peer) or is_only_voter):
         return
     ensemble = nemesis.ensemble
     nemesis.damaged.add(peer)
@@ -108,9 +109,10 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = 
         nemesis.damaged.discard(peer)
         return
     await ensemble.wait_down(peer)
-    is_quorum = any(it.contains_quorum({peer}) for it in configs)
+    is_quorum = is_only_voter or any(it.contains_quorum({peer}) for it in configs)
     damage = None if is_quorum and _loses_data(nemesis, peer, hit) else hit(nemesis.disk(peer), nemesis.rng)
     if damage is None:
+        nemesis.begin(fault, f"peer {peer} only loses power")
         nemesis.damaged.discard(peer)
     else:
         nemesis.begin(fault, f"peer {peer}: {damage}")
@@ -148,16 +150,16 @@ def _known_configs(nemesis: Nemesis) -> list[QuorumConfig]:
     return [config for it in nemesis.begun() for config in (*peers[it].configs, *peers[it].former)]
 
 
-def _is_replicated(nemesis: Nemesis, peer: int) -> bool:
+def is_replicated(nemesis: Nemesis, peer: int) -> bool:
     """Return False if the peer may hold the only copy of an acknowledged write, whose loss no protocol can prevent."""
     peers, begun = nemesis.ensemble.peers, nemesis.begun()
-    if nemesis.plan.peers == 1 or nemesis.changing or any(len(peers[it].configs) > 1 for it in begun):
+    if nemesis.changing or any(len(peers[it].configs) > 1 for it in begun):
         return False  # During a change of members, its ACK may have decided a change that no other peer knows of yet.
     known = _known_configs(nemesis)
     others = [nemesis.disk(it) for it in sorted({voter for config in known for voter in config.voters} - {peer})]
     decides_alone = "oracle_path" in nemesis.plan.settings or any(it.contains_quorum({peer}) for it in known)
     # Together with a voter that never had data, a wiped peer would found a new ensemble.
-    if not decides_alone and all(other.epoch(CURRENT) for other in others):
+    if others and not decides_alone and all(other.epoch(CURRENT) for other in others):
         return True
     mine = nemesis.disk(peer)
     return bool(others) and all(

@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from trioquorum.invariants import InvariantViolation
+from trioquorum.simulator.faults.disks import is_replicated
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
 from trioquorum.storage.epochs import CURRENT
@@ -36,9 +37,10 @@ async def new_list(nemesis: Nemesis, fault: Fault) -> None:
     all_peers = _voters(nemesis)
     if nemesis.changing or not nemesis.plan.edits_server_lists or len(all_peers) < 3:
         return
-    nemesis.changing = True
     chosen = sorted(rng.sample(all_peers, rng.randint(2, len(all_peers))))
-
+    if nemesis.plan.weights and not any(nemesis.plan.weights[peer - 1] for peer in chosen):
+        return  # A list without any votes is invalid.
+    nemesis.changing = True
     fresh = [peer for peer in chosen if not ensemble.peers[peer].begun]
     if 2 * sum((nemesis.disk(peer).epoch(CURRENT) or 0) == 0 for peer in chosen) >= len(chosen):
         nemesis.changing = False  # Empty servers could found another ensemble (guarantees.md, Lost disks).
@@ -92,14 +94,16 @@ async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     """
     ensemble, peer = nemesis.ensemble, nemesis.peer(fault.a)
     others = [it for it in _voters(nemesis) if it != peer and ensemble.peers[it].begun]
-    if nemesis.changing or nemesis.damaged or len(others) < 2 or "oracle_path" in nemesis.plan.settings:
+    if nemesis.changing or nemesis.damaged or not others:
         return
+    if "oracle_path" in nemesis.plan.settings and not is_replicated(nemesis, peer):
+        return  # The tie-breaker has let it commit writes that no other server has.
     if any((nemesis.disk(it).epoch(CURRENT) or 0) == 0 for it in others):
         return
     known = [config for it in nemesis.begun() for config in ensemble.peers[it].configs]
     needed = not all(config.contains_quorum(config.voters - {peer}) for config in known)
-    if needed and (nemesis.plan.reconfigures or nemesis.plan.groups):
-        return  # Every quorum needs this peer: few members are left, or its group is small.
+    if (needed and nemesis.plan.reconfigures) or any(config.contains_quorum({peer}) for config in known):
+        return  # The guarantee excludes changes of the members, and a voter that is a quorum by itself.
     nemesis.damaged.add(peer)
     await _replace_disk(nemesis, peer)
     if needed and not nemesis.plan.settings.get("trust_empty_data", True):
@@ -126,9 +130,9 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
     leader = await ensemble.wait_serving()
     members = ensemble.peers[leader].configs[0]
     wanted = rng.random() < REPLACED_SHARE or not plan.settings.get("trust_empty_data", True)
-    spare = all(members.contains_quorum(members.voters - {peer}) for peer in members.voters)
-    if not (wanted and spare and members.voters.issubset(ensemble.running())) or plan.reconfigures:
-        return
+    spare = members.voters and all(members.contains_quorum(members.voters - {peer}) for peer in members.voters)
+    if not (wanted and spare and members.voters.issubset(ensemble.running())):
+        return  # Without a spare voter, no leader can be elected after the crash.
     peer = rng.choice(sorted(members.voters - {leader}))
     nemesis.tell("empty_disk", f"peer {peer}, and then leader {leader} dies")
     try:

@@ -22,12 +22,16 @@ from trioquorum.wire.records import Xid
 def between_peers(
     inject: Callable[[Nemesis, Fault, str, str], Awaitable[None]],
 ) -> Callable[[Nemesis, Fault], Awaitable[None]]:
-    """Decorate an injector that takes the nodes of two peers; the fault is skipped if there is only one peer."""
+    """Decorate an injector that takes the nodes of two peers. A single server is paired with a client instead."""
 
     async def inject_between_peers(nemesis: Nemesis, fault: Fault) -> None:
         pair = nemesis.pair(fault)
         if pair is not None:
             await inject(nemesis, fault, *map(nemesis.node, pair))
+        elif nemesis.client_nodes:
+            server, client = nemesis.node(nemesis.peer(fault.a)), chosen(nemesis.client_nodes, fault.b)
+            with _extend_detection_time(nemesis, CLIENT_TIMEOUT_S if fault.kind == "dead_links" else RECONNECT_S):
+                await inject(nemesis, fault, server, client)
 
     inject_between_peers.__doc__ = inject.__doc__  # The summary of a simulation prints it.
     return inject_between_peers
@@ -56,7 +60,7 @@ async def partition(nemesis: Nemesis, fault: Fault) -> None:
     """Partition the peers into groups that cannot reach each other."""
     ids = list(nemesis.ensemble.peers)
     if len(ids) < 2:
-        return
+        return  # A single server can only be separated from clients, which ``cut`` does.
     rng = random.Random(fault.b)
     rng.shuffle(ids)
     if fault.size < 0.3:
@@ -191,6 +195,8 @@ async def slow_reader(nemesis: Nemesis, fault: Fault) -> None:
 FAR_DELAY_S_MAX: Final = 2.5
 RECONNECT_S: Final = 3.0
 """Time within which a client that was cut off reconnects to a server."""
+CLIENT_TIMEOUT_S: Final = 10.0
+"""Time within which a workload's client detects a dead connection, and reconnects."""
 
 _EVENT: Final = int(Xid.NOTIFICATION).to_bytes(4, signed=True)
 """The first bytes of a watch event, after the length prefix."""

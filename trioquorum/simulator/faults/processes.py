@@ -32,7 +32,7 @@ from trioquorum.events import (
     VoteChanged,
 )
 from trioquorum.simulator.faults.network import heartbeat_timeout_s
-from trioquorum.simulator.nemesis import REVIVE_S, Nemesis, chosen
+from trioquorum.simulator.nemesis import REVIVE_S, Nemesis, chosen, find_leader
 from trioquorum.simulator.plan import Fault
 
 TRIGGER_EVENTS: Final[tuple[type[Event], ...]] = (
@@ -222,7 +222,7 @@ async def crash_at(nemesis: Nemesis, fault: Fault) -> None:
 
 async def overtaken(nemesis: Nemesis, fault: Fault) -> None:
     """Crash a leader with transactions that only it has, and restart it before its successor has a quorum."""
-    ahead, ensemble = nemesis.ensemble.leader(), nemesis.ensemble
+    ahead, ensemble = find_leader(nemesis.ensemble), nemesis.ensemble
     if ahead is None or ahead in nemesis.frozen:
         return
     nemesis.begin(fault, f"leader {ahead}")
@@ -274,7 +274,7 @@ async def pause(nemesis: Nemesis, fault: Fault) -> None:
 
 async def stand_still(nemesis: Nemesis, fault: Fault) -> None:
     """Pause only the leader. Heartbeats that clients send meanwhile, to any peer, must still count."""
-    leader = nemesis.ensemble.leader()
+    leader = find_leader(nemesis.ensemble)
     if leader is None or leader in nemesis.frozen:
         return
     nemesis.begin(fault, f"leader {leader}")
@@ -301,7 +301,7 @@ async def in_turns(nemesis: Nemesis, fault: Fault) -> None:
 
 
 async def hand_over(nemesis: Nemesis, fault: Fault) -> None:
-    """Make the leader hand over leadership, as before a restart."""
+    """Make the leader hand over leadership, as before a restart. A standalone server has no successor."""
     leader = nemesis.ensemble.leader()
     if leader is None or leader in nemesis.frozen:
         return

@@ -44,6 +44,10 @@ class Quotas(Workload):
     async def prepare(self, client: Client) -> None:
         """Create the subtrees and set their quotas while they are still empty."""
         await super().prepare(client)
+        if self.context.has_local_sessions:
+            # Upgrade the session. A local one ends without a transaction (client-protocol §17.9), so its last write
+            # could follow those of the next session, and the subtree would have two writers.
+            await client.create(f"{BASE}/upgrade-", ephemeral=True, sequence=True)
         await unless(client.create(_quota(BASE)), Code.NODEEXISTS)
         for path in self.paths[1:]:
             await unless(client.create(_quota(path)), Code.NODEEXISTS)
@@ -114,6 +118,10 @@ class QuotasContext(WorkloadContext, Protocol):
     @property
     def quotas_enforced(self) -> bool:
         """Whether servers refuse writes that exceed a hard quota, instead of only logging them."""
+
+    @property
+    def has_local_sessions(self) -> bool:
+        """Whether sessions begin as local ones."""
 
 
 def _quota(path: str) -> str:

@@ -350,7 +350,8 @@ class ProtocolRules:
         """
         sent = self._needless_snapshots
         invariant(forced or not sent, "an up-to-date learner gets no snapshot", leader_and_learner=sent[:3])
-        invariant(oracle or not self._peer_errors, "no protocol errors between peers", given_up=self._peer_errors[:3])
+        errors = [it for it in self._peer_errors if not (oracle and it[1].startswith("leader of epoch"))]
+        invariant(not errors, "no protocol errors between peers", given_up=errors[:3])
         more = {link: count for link, count in self._links.items() if count > 1}
         invariant(not more, "one link per pair of peers", links=more)
 
