@@ -175,7 +175,8 @@ class ProgressMonitor:
         """Whether the peers in ``others`` that ``peer`` reaches in both directions, itself included, are a quorum."""
         network, node = self._nemesis.network, self._nemesis.node
         linked = [it for it in others if it == peer or network.connected(node(peer), node(it))]
-        return self._nemesis.ensemble.peers[peer].configs[0].contains_quorum(linked)
+        members = self._nemesis.ensemble.peers[peer].configs[0]
+        return bool(linked) if self._nemesis.plan.alone else members.contains_quorum(linked)
 
     def _find_hub(self, now: float) -> int | None:
         """Return a healthy voter that reaches a healthy quorum; None if there is none or other faults obscure it."""
@@ -185,7 +186,9 @@ class ProgressMonitor:
             return None
         well = self._healthy_peers()
         peers = nemesis.ensemble.peers
-        candidates = [it for it in well if it <= nemesis.plan.peers and peers[it].configs[0].weight(it)]
+        candidates = [
+            it for it in well if it <= nemesis.plan.peers and (nemesis.plan.alone or peers[it].configs[0].weight(it))
+        ]
         return next((it for it in candidates if self._has_quorum(it, well)), None)
 
     def _is_committing(self) -> bool:

@@ -83,7 +83,9 @@ def mark_locally_answered(history: ClientHistory, truth: CommittedHistory) -> No
     """
     for call in history.all_calls():
         own = call.op == Op.CLOSE_SESSION and truth.local and call.session not in truth.lifetimes
-        call.apart = own or call.error is Code.THROTTLEDOP or (call.zxid == 0 and call.failed)
+        call.apart = (
+            own or call.error is Code.THROTTLEDOP or (call.op in WRITE_CODES and call.zxid == 0 and call.failed)
+        )
 
 
 class Committed:

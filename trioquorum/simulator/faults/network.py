@@ -85,6 +85,8 @@ async def partition(nemesis: Nemesis, fault: Fault) -> None:
 async def half_sick(nemesis: Nemesis, fault: Fault) -> None:
     """Inject a gray failure: cut links, hung disks and paused peers, while one voter still reaches a quorum."""
     members = nemesis.ensemble.peers[nemesis.peer(fault.a)].configs[0]
+    if not members.voters:
+        return  # A standalone server is its own quorum, which this fault spares.
     failure = draw_gray_failure(random.Random(fault.b), members, nemesis.ensemble.leader())
     nemesis.begin(fault, str(failure))
     with gray_failure(nemesis, failure):
