@@ -8,8 +8,10 @@ import pytest
 from tests.kit.certificates import Authority
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import AuthSettings, PeerTlsSettings, TlsSettings, link_settings
-from trioquorum.server.tls.certificate_checks import inspect_certificates, unusable_files
+from trioquorum.server.tls.certificate_checks import inspect_certificates
 from trioquorum.server.tls.contexts import own_certificate
+from trioquorum.server.tls.findings import Severity
+from trioquorum.server.tls.settings_checks import unusable_files
 from trioquorum.transport import Address
 
 DAY_S = 86400
@@ -35,7 +37,7 @@ async def test_expiring_and_expired_certificates_are_reported(tmp_path: Path) ->
     ends = own_certificate(server.peer_tls).ends  # type: ignore[arg-type]
     assert await inspect_certificates(server, ends - 15 * DAY_S) == []
     soon = await inspect_certificates(server, ends - 13 * DAY_S)
-    assert [(" expires on " in each.text, each.is_warning) for each in soon] == [(True, True)] * 2
+    assert [(" expires on " in each.text, each.severity) for each in soon] == [(True, Severity.WARNING)] * 2
     late = await inspect_certificates(server, ends)
     assert [each.text.partition(", so ")[2] for each in late] == [
         "clients refuse it; renew it",

@@ -1,0 +1,85 @@
+"""One-time checks of the TLS and Kerberos settings, for ``check``, ``takeover`` and a server's startup."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from trioquorum.config import ServerConfig
+from trioquorum.config.security import TlsSettings
+from trioquorum.errors import ConfigError
+from trioquorum.pipeline.kerberos import acceptor
+from trioquorum.server.tls.cipher_suites import unusable_suites
+from trioquorum.server.tls.contexts import client_context, own_certificate, server_context, trusted_certificates
+from trioquorum.server.tls.findings import NAMES_CHARS_MAX, Finding, Severity
+from trioquorum.wire.certificate import Certificate
+
+
+def inspect_settings(config: ServerConfig) -> list[Finding]:
+    """Return the cipher suites and CAs that work with Java, but not with OpenSSL."""
+    suites = [text for settings in filter(None, (config.tls, config.peer_tls)) for text in unusable_suites(settings)]
+    return [Finding(text, Severity.WARNING) for text in suites] + [*map(Finding, dict.fromkeys(_ambiguous_cas(config)))]
+
+
+def describe_expired_cas(config: ServerConfig, now: float) -> list[str]:
+    """Name the expired CAs in each readable trust file. ZooKeeper ignores their expiry, so they may still be in use."""
+    found = {}
+    for settings in _verifying_settings(config):
+        with suppress(ConfigError):
+            trusted = trusted_certificates(settings)
+            renewed = {each.public_key for each in trusted if each.ends > now}
+            if names := "; ".join(each.subject for each in trusted if each.public_key not in renewed):
+                found[settings.trust_file] = (
+                    f"{settings.trust_file}: has expired CAs ({names[:NAMES_CHARS_MAX]}), which ZooKeeper accepts and "
+                    "trioquorum does not; first replace any certificate from them that is still in use"
+                )
+    return list(found.values())
+
+
+def _verifying_settings(config: ServerConfig) -> list[TlsSettings]:
+    """Return the settings of each end that verifies certificates with a trust file."""
+    uses = [config.tls] if config.tls is not None and config.asks_for_certificates else []
+    return uses + ([] if config.peer_tls is None else [config.peer_tls, config.peer_tls.for_callers()])
+
+
+def _ambiguous_cas(config: ServerConfig) -> Iterator[str]:
+    """Warn about CAs with the same name and different keys, as during a key rotation, that OpenSSL cannot tell apart.
+
+    Java tries each of them. OpenSSL picks one by the key identifiers, or else the first.
+    """
+    for settings in _verifying_settings(config):
+        try:
+            trusted, own = trusted_certificates(settings), own_certificate(settings)
+        except ConfigError:
+            continue  # ``unusable_files`` reports it.
+        by_subject: defaultdict[str, list[Certificate]] = defaultdict(list)
+        for each in trusted:
+            by_subject[each.subject].append(each)
+        for subject, group in by_subject.items():
+            # Certificates that are trusted one by one are found by comparison, whatever their names.
+            if len({each.public_key for each in group}) < 2 or own in group:
+                continue
+            if not all(each.key_id for each in group) or (own.issuer == subject and not own.has_issuer_key_id):
+                yield (
+                    f"{settings.trust_file}: has several CAs named {subject}, and without key identifiers only one of "
+                    "them is tried; rename the new CA, or issue the CAs with subjectKeyIdentifier and "
+                    "their certificates with authorityKeyIdentifier"
+                )
+
+
+def unusable_files(config: ServerConfig) -> Iterator[str]:
+    """Yield the errors in key, trust and keytab files that would prevent the server from starting."""
+    tries: list[Callable[[], object]] = []
+    if (tls := config.tls) is not None:
+        tries.append(lambda: server_context(tls))
+    if (peers := config.peer_tls) is not None:
+        tries += [lambda: server_context(peers.for_callers()), lambda: client_context(peers.for_calls())]
+    if config.auth.kerberos_keytab:
+        tries.append(lambda: acceptor(config.auth, config.data_dir))
+    reported = set()
+    for read in tries:
+        try:
+            read()
+        except ConfigError as error:
+            if str(error) not in reported:
+                reported.add(str(error))
+                yield str(error)
