@@ -91,7 +91,7 @@ class TestBodies:
     async def test_body_of_a_rejected_request_is_not_run_as_the_next_request(self, connect, path, chunk_size):
         header, encoded = framed(request("GET", "/"), chunk_size)
         status, _, rest = await exchange(connect(), request("POST", path, header, token="wrong") + encoded)
-        assert (status, rest) == (401, b"a token is required\n")
+        assert (status, rest) == (401, b"the token is wrong\n")
 
 
 async def test_ambiguous_framing_is_rejected(connect):

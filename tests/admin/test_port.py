@@ -178,7 +178,7 @@ async def test_authorization_header_carries_token_and_digest(tmp_path: Path) -> 
         for said, reason in (
             (f"Bearer {TOKEN}, digest super:secret", b"not currently serving"),
             (f"Bearer {TOKEN}", b"Auth info is missing"),
-            ("Bearer nonsense, digest super:secret", b"a token is required"),
+            ("Bearer nonsense, digest super:secret", b"the token is wrong"),
             ("digest super:secret", b"a token is required"),
         ):
             assert reason in (await scene.get("/commands/snapshot", f"Authorization: {said}"))[2]

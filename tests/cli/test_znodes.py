@@ -89,6 +89,7 @@ def test_create_list_and_delete_tree(ask):
         (("acl", "/a", "anyone:r"), 2, "expected an ACL like world:anyone:r"),
         (("set", "/fixed", "1"), 6, "not allowed"),
         (("ls", "a"), 1, "invalid path"),
+        (("ls", "--hosts", "127.0.0.1 127.0.0.2"), 2, "with commas, not spaces"),
         (("ls", "--hosts", "nowhere:1:2/"), 2, "is not a server address"),
         (("ls", "--hosts", "tcp://127.0.0.1:1/a"), 2, "is a URL; write it without tcp://, like 127.0.0.1:1/a"),
         (("ls", "--hosts", "127.0.0.1:1", "--wait", "0.2"), 4, "Connection refused"),

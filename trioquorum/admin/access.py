@@ -98,7 +98,9 @@ def check_token(head: Head, settings: AdminSettings) -> None:
     offered = [head.headers.get("authorization", "").removeprefix("Bearer ").partition(",")[0].rstrip()]
     offered += [name.removeprefix(TOKEN_PREFIX) for name in subprotocols(head) if name.startswith(TOKEN_PREFIX)]
     if not any(hmac.compare_digest(each.encode(), settings.token.encode()) for each in offered):
-        raise Refused(401, "a token is required", headers=(("WWW-Authenticate", "Bearer"),))
+        has_token = head.headers.get("authorization", "").startswith("Bearer ") or any(offered[1:])
+        reason = "the token is wrong" if has_token else "a token is required"
+        raise Refused(401, reason, headers=(("WWW-Authenticate", "Bearer"),))
 
 
 def subprotocols(head: Head) -> list[str]:

@@ -162,6 +162,8 @@ def parse_hosts(hosts: str) -> list[tuple[str, int]]:
     Raises:
         ConfigError: an address is invalid.
     """
+    if "," not in hosts and len(hosts.split()) > 1:
+        raise ConfigError(f"{hosts!r} is not a server address; separate several addresses with commas, not spaces")
     servers = []
     for server in hosts.split(","):
         host, colon, port = server.strip().rpartition(":")

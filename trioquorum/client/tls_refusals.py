@@ -14,9 +14,12 @@ _CLIENT_CERTIFICATE: Final = re.compile(
 
 
 def certificate_advice(reason: str) -> str:
-    """Return the option that a command's user must check if ``reason`` is a refused certificate, or an empty string."""
+    """Return the advice for a command's user if ``reason`` is a refused certificate, or an empty string."""
     if _SERVER_CERTIFICATE.search(reason):
-        return "check --tls-authority"
+        is_for_another_address = "certificate is not valid for" in reason
+        return (
+            "connect to an address that the certificate contains" if is_for_another_address else "check --tls-authority"
+        )
     return "check --tls-certificate" if _CLIENT_CERTIFICATE.search(reason) else ""
 
 

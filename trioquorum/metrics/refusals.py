@@ -43,6 +43,7 @@ class ActiveRefusals:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._active: dict[type[Refusal], ActiveRefusal] = {}
+        self._latest: dict[str, ActiveRefusal] = {}
         self._reported_at: dict[type[Refusal], float] = {}
         self._credential_problems: dict[int, ActiveRefusal] = {}
         self._serving = False
@@ -79,17 +80,19 @@ class ActiveRefusals:
         return [*self._active.values(), *(() if self._serving else self._credential_problems.values())]
 
     def lines(self) -> str:
-        """Return the active refusals as lines for a four-letter word."""
-        return "".join(f"{LINE_PREFIX}{msgspec.json.encode(each).decode()}\n" for each in self.current())
+        """Return the active refusals as lines for a four-letter word, each with its latest reason."""
+        latest = [self._latest.get(each.cause, each) for each in self.current()]
+        return "".join(f"{LINE_PREFIX}{msgspec.json.encode(each).decode()}\n" for each in latest)
 
     def _begin(self, event: Refusal) -> None:
         kind = type(event)
         self.current()
         self._reported_at[kind] = self._clock()
+        cause = str(kind.__struct_config__.tag)
+        self._latest[cause] = ActiveRefusal(kind.action, cause, event.reason, event.remedy)
         # Each refused client has its own reason. Keep the first: changing labels would restart the alert's timer.
         if kind.action != "admit" or kind not in self._active:
-            cause = str(kind.__struct_config__.tag)
-            self._active[kind] = ActiveRefusal(kind.action, cause, event.reason, event.remedy)
+            self._active[kind] = self._latest[cause]
             if isinstance(event, ClientsRefused):
                 self._refuses_read_only = not event.address
 

@@ -233,3 +233,13 @@ def private_file(data: bytes) -> Iterator[str]:
             path = Path(folder, "data")
             path.write_bytes(data)
             yield str(path)
+
+
+def describe_write_error(path: Path, error: OSError) -> str:
+    """Return the cause of a failed write to ``path``. The system reports a lack of inodes as a lack of space."""
+    if sys.platform != "win32" and error.errno == errno.ENOSPC:
+        with suppress(OSError):
+            volume = os.statvfs(path if path.is_dir() else path.parent)
+            if volume.f_files and not volume.f_favail:  # A file system without a limit reports no inodes at all.
+                return f"{error.strerror} (the volume has no free inodes, so it needs fewer files)"
+    return str(error.strerror)

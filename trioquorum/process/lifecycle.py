@@ -12,12 +12,14 @@ import sys
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable
 from enum import IntEnum
+from pathlib import Path
 from typing import Any, Final
 
 import trio
 
 from trioquorum.errors import ConfigError, CorruptLog, CorruptSnapshot, DiskFailed, StorageError, leaves
 from trioquorum.invariants import InvariantViolation
+from trioquorum.portable.files import describe_write_error
 from trioquorum.portable.processes import has_terminal, is_hangup, python_executable, shutdown_signals
 from trioquorum.process.huge_pages import collapse_memory
 from trioquorum.process.output import QueuedStream
@@ -72,7 +74,8 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
         case OSError() if "://" in str(error.filename) or error.errno == errno.EADDRINUSE:
             return Exit.PORT, _port(error)
         case OSError() if error.filename is not None:
-            return Exit.DATA_DIR, f"{_text(error.filename)}: {error.strerror}; fix that or choose a different location"
+            cause = describe_write_error(Path(_text(error.filename)), error)
+            return Exit.DATA_DIR, f"{_text(error.filename)}: {cause}; fix that or choose a different location"
         case OSError() if error.errno == errno.ENOSPC:
             return Exit.DATA_DIR, f"{error.strerror}; free some space or choose a different location"
     return Exit.UNEXPECTED, f"stopped by an unexpected {type(error).__name__}: {_line(error)}"

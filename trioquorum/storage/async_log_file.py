@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import DiskFailed, DiskFull
+from trioquorum.portable.files import describe_write_error
 from trioquorum.portable.processes import shell_quote, user_id
 from trioquorum.storage.system import SYSTEM, System
 
@@ -169,10 +170,10 @@ def write(fd: int, data: bytes, at: int, flags: int = 0, system: System = SYSTEM
 def failure(path: Path, error: OSError, *, out_of_space: bool) -> DiskFailed:
     """Build the exception for a failed write to ``path``. ``out_of_space``: space ran out before any flush."""
     if out_of_space:
-        return DiskFull(f"{path} cannot be written: {error.strerror}")
+        return DiskFull(f"{path} cannot be written: {describe_write_error(path, error)}")
     remedy = "raise the limit on open files" if error.errno in (errno.EMFILE, errno.ENFILE) else "repair the disk"
     hint = access_hint(path, error) or f"; this peer stops, {remedy}"
-    return DiskFailed(f"{path} cannot be written: {error.strerror}{hint}")
+    return DiskFailed(f"{path} cannot be written: {describe_write_error(path, error)}{hint}")
 
 
 def access_hint(path: Path, error: OSError) -> str:

@@ -38,13 +38,14 @@ def test_refusal_is_active_until_its_cause_ends(refusal, unrelated, end):
     assert refusals.current() == []
 
 
-def test_client_refusal_expires_and_keeps_its_first_reason():
+def test_client_refusal_expires_and_keeps_its_first_reason_for_the_alert():
     now = [0.0]
     refusals = ActiveRefusals(lambda: now[0])
     for reason in ("first", "second"):
         refusals.read(events.ClientsRefused(address="a", reason=reason, untold=0))
         now[0] += CLIENT_REFUSAL_S - 1
         assert [each.reason for each in refusals.current()] == ["first"]
+        assert f'"reason":"{reason}"' in refusals.lines()
     now[0] += 2
     assert refusals.current() == []
 

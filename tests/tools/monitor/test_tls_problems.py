@@ -15,6 +15,7 @@ from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings
 from trioquorum.server.tls.contexts import server_context
+from trioquorum.tools.monitor.discovery import read_ensemble_file
 from trioquorum.tools.monitor.status import Target, ensemble_status
 from trioquorum.transport import Address
 
@@ -62,3 +63,18 @@ def test_status_names_the_certificate_that_keeps_peers_from_a_quorum(tmp_path):
         command = ["status", "--json", "--hosts", f"127.0.0.1:{ensemble.ports[1]}"]
         expected = "peer 2: its certificate is refused"
         wait_until("status names it", lambda: expected in CliRunner().invoke(cli.app, command).output, 60)
+
+
+async def test_status_does_not_blame_the_ca_for_a_wrong_address(tmp_path):
+    ca = Authority(tmp_path)
+    async with serving(TlsSettings(key_file=str(ca.issue("server.pem", "127.0.0.9")), client_auth="none")) as server:
+        target = Target(client=Address("tls", "127.0.0.1", server.ports["tls"]))
+        (peer,) = (await ensemble_status([target], tls=tls_from_options(ca.file, None))).peers
+    assert peer.problem.endswith("'127.0.0.1'; connect to an address that the certificate contains")
+
+
+@pytest.mark.parametrize("plain", ["", "clientPort=1\nclientPortAddress=127.0.0.2\n"])
+def test_commands_use_the_tls_address_of_a_standalone_server(tmp_path, plain):
+    (tmp_path / "zoo.cfg").write_text(f"{plain}secureClientPort=2\nsecureClientPortAddress=127.0.0.3\n")
+    (target,) = read_ensemble_file(tmp_path / "zoo.cfg").targets(prefer_tls=True)
+    assert target.client == Address("tls", "127.0.0.3", 2)

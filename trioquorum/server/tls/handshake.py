@@ -94,6 +94,8 @@ def _alert(error: ssl.SSLError) -> str | None:
 
 _UNTRUSTED_HINT: Final = "; if it is one of yours, add it or its CA to the trust store"
 _HINTS: Final = {
+    3: "; add its CA's revocation list to this server's trust file",  # X509_V_ERR_UNABLE_TO_GET_CRL
+    8: "; correct the revocation lists in this server's trust file",  # X509_V_ERR_CRL_SIGNATURE_FAILURE
     9: "; renew it there, or synchronize the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "; renew it there, or its CA if that has expired",  # X509_V_ERR_CERT_HAS_EXPIRED
     12: "; replace it in this server's trust file",  # X509_V_ERR_CRL_HAS_EXPIRED
@@ -111,7 +113,7 @@ _ALERTS: Final = {
     "CERTIFICATE_REQUIRED": ", because a certificate is required and none was sent",
     "CERTIFICATE_REVOKED": ", which was revoked",
     "CERTIFICATE_UNKNOWN": "; see its log",
-    "UNKNOWN_CA": ", whose CA it does not trust",
+    "UNKNOWN_CA": ", whose CA it does not trust, or has no revocation list for",
     "UNSUPPORTED_CERTIFICATE": ", whose extendedKeyUsage is for the other end of a connection",
 }
 
