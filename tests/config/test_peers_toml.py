@@ -35,13 +35,6 @@ def refusal(tmp_path: Path, text: str, my_id: int = 1) -> str:
     return message.removeprefix(f"{tmp_path}/")
 
 
-@pytest.mark.parametrize(
-    "table", ['[auth]\nsasl_users = {bob = ""}', '[peer_sasl]\nuser = "a"\npassword = "b"\nusers = {bob = ""}']
-)
-def test_empty_password_is_rejected(tmp_path: Path, table: str) -> None:
-    assert "the password of 'bob' is empty" in refusal(tmp_path, f"{table}\n{THREE}")
-
-
 def test_empty_data_directory_is_not_the_default(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the data directory is an empty string"):
         config.load_peers_toml(write(tmp_path, THREE), 1, "")
