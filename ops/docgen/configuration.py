@@ -84,10 +84,10 @@ def _table(table: str, kind: type[msgspec.Struct]) -> str:
 
 
 def _is_as_in_tls(field: msgspec.structs.FieldInfo) -> bool:
-    """Return whether a key of ``[peer_tls]`` has the default and the description of its namesake in ``[tls]``."""
+    """Return whether a key of ``[peer_tls]`` is in ``zoo.cfg`` too, with the default and description of ``[tls]``."""
     same_text = documented(TlsSettings).get(field.name) == documented(PeerTlsSettings)[field.name]
     defaults = {each.name: each.default for each in msgspec.structs.fields(TlsSettings)}
-    return same_text and defaults[field.name] == field.default
+    return same_text and defaults[field.name] == field.default and f"peer_tls.{field.name}" in ZOOKEEPER_KEYS
 
 
 def documented(kind: type[msgspec.Struct]) -> dict[str, str]:

@@ -24,7 +24,11 @@ pytestmark = pytest.mark.realtime
 
 MONITORING = Path(__file__).parents[2] / "ops/monitoring"
 OF_LEADERS = {"synced_followers", "synced_non_voting_followers", "quorum_size"}
-OF_TLS = {"trioquorum_certificate_expires_seconds", "trioquorum_certificate_problems"}
+OF_TLS = {
+    "trioquorum_certificate_expires_seconds",
+    "trioquorum_certificate_problems",
+    "trioquorum_certificate_reload_errors",
+}
 OF_REFUSALS = {"trioquorum_refusing"}  # exported only during a refusal; tests/tools/monitor/test_alerts.py checks it
 OF_PROMETHEUS = {"up"}
 WORDS = re.compile(r"\b(?<!\$)[a-z][a-z0-9_]*\b(?!\()")

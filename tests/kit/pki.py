@@ -1,5 +1,7 @@
 """Certificate chains and revocation lists with chosen validity periods, which are given in days from now."""
 
+import ssl
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -32,10 +34,17 @@ def leaf(issuer, *, begins=-100, ends=365, address="127.0.0.1", purpose=None):
     return _issue("leaf", issuer, begins, ends, extensions)
 
 
-def crl(issuer, *revoked, ends=7, lifetime=7):
-    """Return a revocation list that was issued ``lifetime`` days before it expires."""
-    builder = x509.CertificateRevocationListBuilder(issuer.certificate.subject, _time(ends - lifetime), _time(ends))
-    builder = builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key()), False)
+def crl(issuer, *revoked, ends=7, lifetime=7, extensions=None, name=None):
+    """Return a revocation list that was issued ``lifetime`` days before it expires.
+
+    ``extensions`` replace the key identifier, and ``name`` is another encoding of the issuer's name.
+    """
+    builder = x509.CertificateRevocationListBuilder(
+        name or issuer.certificate.subject, _time(ends - lifetime), _time(ends)
+    )
+    key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.key.public_key())
+    for each in [key_id] if extensions is None else extensions:
+        builder = builder.add_extension(each, critical=isinstance(each, x509.DeltaCRLIndicator))
     for each in revoked:
         entry = x509.RevokedCertificateBuilder(each.certificate.serial_number, _time(-1))
         builder = builder.add_revoked_certificate(entry.build())
@@ -54,6 +63,18 @@ def write_files(directory, chain, trusted, *, key_store=False):
         (directory / "new").write_bytes(content)
         (directory / "new").replace(directory / name)
     return {"key_file": str(directory / "key"), "trust_file": str(directory / "trust")}
+
+
+def handshake(client, server):
+    """Connect two TLS contexts in memory, and return the error, if any."""
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        for end in (client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)) * 3:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        return error
+    return None
 
 
 def _issue(name, issuer, begins, ends, extensions, key=None):

@@ -44,7 +44,7 @@ def issue_all(authority, folder, certificates, ends):
     expected = {}
     for offset, (table, name) in enumerate(certificates):
         pem = authority.issue("new.pem", ends=ends + offset).read_text()
-        if table == "options":  # Only the options take the key in a separate file.
+        if table == "options":  # The options get the key in a separate file.
             key, begin, rest = pem.partition("-----BEGIN CERTIFICATE")
             (folder / "options.key").write_text(key)
             pem = begin + rest

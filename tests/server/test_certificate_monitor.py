@@ -1,27 +1,33 @@
 """A server reports when its next handshake would fail, and stays quiet about files that work."""
 
+import gc
 import itertools
 import shutil
-import ssl
-from contextlib import suppress
+import threading
+import weakref
 from pathlib import Path
 
 import pytest
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.name import _ASN1Type
 
-from tests.kit.pki import DAY_S, ca, crl, leaf, write_files
+from tests.kit.certificates import openssl
+from tests.kit.pki import DAY_S, ca, crl, handshake, leaf, write_files
 from tests.kit.samples import sample
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import PeerTlsSettings, TlsSettings, link_settings
 from trioquorum.events import CertificateProblem, CertificateProblemsResolved, CertificatesKept, Events
 from trioquorum.peer.links.tls import with_credentials
 from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.server.tls import certificate_checks, contexts
 from trioquorum.server.tls.certificate_checks import inspect_certificates
 from trioquorum.server.tls.contexts import Certificates, client_context, server_context
 from trioquorum.server.tls.handshake import describe_tls_error
 from trioquorum.server.tls.monitor import CertificateMonitor
 from trioquorum.transport import Address, Transports
-from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Issuer
+from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Issuer, read_issuer
 
 pytestmark = pytest.mark.realtime
 
@@ -62,6 +68,10 @@ class Server:
     def logged(self, kind=CertificateProblem):
         return [each.reason for each in self.events if isinstance(each, kind)]
 
+    def assert_warns(self, part):
+        assert (len(self.report.warnings), self.report.failures) == (1, {}), self.report
+        assert part in self.report.warnings[0]
+
     async def assert_quiet(self):
         assert (self.report.failures, self.report.warnings, self.logged(), await self.check()) == ({}, [], [], [])
         assert all(each.ends > wall_clock_ms() / 1000 + 5 * DAY_S for each in self.report.expiries)
@@ -74,16 +84,11 @@ async def start(**tables):
 
 
 def handshake_error(settings, client=None):
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    outbound = client_context(client or settings)
-    ends = outbound.wrap_bio(down, up), server_context(settings).wrap_bio(up, down, server_side=True)
-    try:
-        for end in ends * 3:
-            with suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-    except ssl.SSLError as error:
-        return error
-    return None
+    return handshake(client_context(client or settings), server_context(settings))
+
+
+def connect_client(server, issuer):
+    return server.clients.track_client(read_issuer(leaf(issuer).public_bytes(Encoding.DER)))
 
 
 def has_lists(trusted):
@@ -117,7 +122,8 @@ PEER_FAULTS = {
 )
 async def test_faulty_renewal_is_reported_until_it_is_repaired(tmp_path, table, fault, key_store):
     chain, trusted = (FAULTS | PEER_FAULTS)[fault]
-    tables = {table: TABLES[table](**write_files(tmp_path, [OWN], [ROOT, crl(ROOT)]), crl=has_lists(trusted))}
+    working = [ROOT, crl(ROOT)] if has_lists(trusted) else [ROOT]
+    tables = {table: TABLES[table](**write_files(tmp_path, [OWN], working), crl=has_lists(trusted))}
     server = await start(**tables)
     await server.assert_quiet()
 
@@ -130,7 +136,7 @@ async def test_faulty_renewal_is_reported_until_it_is_repaired(tmp_path, table, 
     restarted = await start(**tables)
     assert [*restarted.report.failures, *restarted.report.warnings] == [text]
 
-    write_files(tmp_path, [OWN], [ROOT, crl(ROOT)])
+    write_files(tmp_path, [OWN], working)
     await server.poll()
     assert (server.report.failures, server.events[-1]) == ({}, CertificateProblemsResolved())
 
@@ -139,8 +145,8 @@ WORKING = {
     "retired CA": ([OWN], [RETIRED, ROOT]),
     "retired CA of the same name": ([leaf(SAME_NAME)], [EXPIRED_ROOT, SAME_NAME]),
     "retired intermediate CA": ([OWN], [EXPIRED_MIDDLE, ROOT, crl(ROOT), crl(MIDDLE, ends=-1)]),
-    "list of a retired CA": ([OWN], [OTHER, crl(OTHER, ends=-1), ROOT, crl(ROOT)]),
-    "list of a removed CA": ([OWN], [crl(OTHER, ends=-1), ROOT, crl(ROOT)]),
+    "list of a removed CA": ([OWN], [crl(OTHER), ROOT, crl(ROOT)]),
+    "lists of CAs with the same name": ([OWN], [ROOT, crl(ROOT, lifetime=8), SAME_NAME, crl(SAME_NAME)]),
     "new CA without a list": ([OWN], [OTHER, ROOT, crl(ROOT)]),
     "future CA": ([OWN], [ca("future", begins=2, ends=9000), ROOT]),
     "renewed CA": ([OWN], [EXPIRED_ROOT, ROOT]),
@@ -263,7 +269,7 @@ async def test_expiry_is_announced_and_reported_as_time_passes(tmp_path, table, 
     root = ca("root", **week.get("CA CN=root", {}))
     middle = ca("middle", root, **week.get("CA CN=middle", {}))
     own = leaf(root if "list" in first else middle, **week.get("certificate", {}))
-    files = write_files(tmp_path, [own, middle], [root, crl(root)])
+    files = write_files(tmp_path, [own, middle], [root, crl(root)] if "list" in first else [root])
     server = await start(**{table: TABLES[table](**files, crl="list" in first)})
     await server.poll(day=0.001)
     expiries = server.report.expiries
@@ -309,15 +315,12 @@ async def test_fallback_to_an_older_revocation_list_is_announced_and_stays_a_war
     assert len(server.report.failures) == 1
 
 
-@pytest.mark.parametrize("entry", ["CA", "list"])
 @pytest.mark.parametrize(("disconnect_day", "warnings"), [(1.9, 0), (2.1, 1)])
-async def test_client_ca_in_use_at_its_expiry_warns_until_the_trust_file_changes(
-    tmp_path, entry, disconnect_day, warnings
-):
-    second = ca("second", ends=2 if entry == "CA" else 100)
-    trusted = [ROOT, crl(ROOT), second, crl(second, ends=2)]
-    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], trusted), crl=entry == "list"))
-    disconnect = server.clients.track_client(Issuer("CN=second", b""))
+async def test_client_ca_in_use_at_its_expiry_warns_until_the_trust_file_changes(tmp_path, disconnect_day, warnings):
+    second = ca("second", ends=2)
+    trusted = [ROOT, second]
+    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], trusted)))
+    disconnect = connect_client(server, second)
     await server.poll(disconnect_day)
     disconnect()
     await server.poll(disconnect_day)
@@ -371,6 +374,10 @@ async def test_file_that_cannot_be_reloaded_is_a_warning(tmp_path):
     (tmp_path / "key").unlink()
     await server.poll()
     assert (["cannot be read" in text for text in server.report.warnings], server.report.failures) == ([True], {})
+    assert server.report.collect_metrics()["trioquorum_certificate_reload_errors"] == 1
+    write_files(tmp_path, [OWN], [ROOT])
+    await server.poll()
+    assert server.report.collect_metrics()["trioquorum_certificate_reload_errors"] == 0
 
 
 @pytest.mark.parametrize(
@@ -396,8 +403,138 @@ async def test_expired_ca_in_a_trust_store_is_reported(tmp_path, kind):
 
 
 @pytest.mark.parametrize(
-    ("trusted", "hint"), [([ROOT, crl(ROOT, ends=-1)], "this server's trust file"), ([EXPIRED_ROOT], "or its CA")]
+    ("trusted", "hint"),
+    [
+        ([ROOT, crl(OTHER)], "add its CA's revocation list"),
+        ([ROOT, crl(ROOT, ends=-1)], "this server's trust file"),
+        ([EXPIRED_ROOT], "or its CA"),
+    ],
 )
 def test_handshake_error_points_to_the_right_file(tmp_path, trusted, hint):
     settings = PeerTlsSettings(**write_files(tmp_path, [OWN], trusted), crl=has_lists(trusted))
     assert hint in describe_tls_error(handshake_error(settings))
+
+
+LIST_WARNINGS = {
+    "CN=other expired": [OTHER, crl(OTHER, ends=-1)],
+    "CN=middle expired": [crl(MIDDLE, ends=-1)],
+    "an older one is in use": [crl(MIDDLE, lifetime=30), crl(MIDDLE, ends=-1)],
+    "several CAs named CN=other": [OTHER, ca("other"), crl(OTHER, extensions=[])],
+    "its revocation lists are ignored": [crl(ROOT)],
+}
+
+
+@pytest.mark.parametrize("table", TABLES)
+@pytest.mark.parametrize("warning", LIST_WARNINGS)
+async def test_doubtful_list_is_a_warning_until_it_is_removed(tmp_path, table, warning):
+    working = [ROOT] if "ignored" in warning else [ROOT, crl(ROOT)]
+    server = await start(**{table: TABLES[table](**write_files(tmp_path, [OWN], working), crl=has_lists(working))})
+    write_files(tmp_path, [OWN], working + LIST_WARNINGS[warning])
+    await server.poll()
+    server.assert_warns(warning)
+    assert server.logged() == await server.check() == server.report.warnings
+    write_files(tmp_path, [OWN], working)
+    await server.poll()
+    assert server.report.warnings == []
+
+
+@pytest.mark.parametrize("enforcing", TABLES)
+async def test_lists_in_a_shared_file_may_be_meant_for_one_table(tmp_path, enforcing):
+    files = write_files(tmp_path, [OWN], [ROOT, crl(ROOT)])
+    server = await start(**{name: table(**files, crl=name == enforcing) for name, table in TABLES.items()})
+    await server.assert_quiet()
+
+
+@pytest.mark.parametrize("string_type", ["PrintableString", "T61String", "IA5String", "BMPString"])
+async def test_list_is_found_whatever_the_string_type_of_its_issuer(tmp_path, string_type):
+    root = ca("our root,2.5.4.17=ab 12")
+    attributes = [(each.oid, each.value.upper().replace(" ", "  ")) for each in root.certificate.subject]
+    name = x509.Name(x509.NameAttribute(*each, _ASN1Type[string_type]) for each in attributes)
+    settings = PeerTlsSettings(**write_files(tmp_path, [leaf(root)], [root, crl(root, name=name)]), crl=True)
+    assert handshake_error(settings) is None
+    server = await start(peer_tls=settings)
+    await server.assert_quiet()
+
+
+async def test_root_with_another_key_is_not_mistaken_for_a_pinned_peer(tmp_path):
+    files = write_files(tmp_path, [OWN], [])
+    options = "-addext authorityKeyIdentifier=none -keyout ca.key -out trust"
+    openssl(tmp_path, f"req -x509 -newkey ed25519 -nodes -subj /CN=root {options}")
+    server = await start(peer_tls=PeerTlsSettings(**files))
+    server.assert_warns("fails verification")
+    assert await server.check() == server.report.warnings
+
+
+@pytest.mark.parametrize("new", [OTHER, SAME_NAME])
+async def test_swapped_peer_ca_warns_until_the_old_one_returns(tmp_path, new):
+    server = await start(peer_tls=PeerTlsSettings(**write_files(tmp_path, [OWN], [ROOT])))
+    for _ in range(2):
+        write_files(tmp_path, [leaf(new)], [new])
+        await server.poll()
+        server.assert_warns("none of its previous CAs")
+    write_files(tmp_path, [leaf(new)], [ROOT, new])
+    await server.poll()
+    assert server.report.warnings == []
+
+
+@pytest.mark.parametrize("is_polled_first", [False, True])
+@pytest.mark.parametrize(
+    ("issuer", "before", "after", "lost"),
+    [
+        (ROOT, [ROOT, OTHER], [OTHER], "the CA"),
+        (ROOT, [ROOT], [SAME_NAME], "the CA"),
+        (ROOT, [ROOT, OTHER, crl(ROOT), crl(OTHER)], [ROOT, OTHER, crl(OTHER)], "a revocation list"),
+        (MIDDLE, [ROOT, crl(ROOT), crl(MIDDLE)], [ROOT, crl(ROOT)], "a revocation list"),
+        (ROOT, [ROOT, OTHER], [ca("root", renews=ROOT)], None),
+        (MIDDLE, [ROOT, OTHER], [ROOT], None),
+    ],
+)
+async def test_lost_trust_warns_while_its_clients_are_connected(tmp_path, issuer, before, after, lost, is_polled_first):
+    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], before), crl=has_lists(before)))
+    disconnect = connect_client(server, issuer)
+    if is_polled_first:
+        await server.poll()
+    write_files(tmp_path, [OWN], after)
+    for day in 0, 0.01:
+        await server.poll(day)
+        if lost:
+            server.assert_warns(f"no longer contains {lost}")
+        else:
+            await server.assert_quiet()
+    disconnect()
+    await server.poll()
+    assert server.report.warnings == []
+
+
+@pytest.mark.parametrize("lookups", list(itertools.product(["match", "mismatch", "timeout"], repeat=2)), ids="-".join)
+async def test_dns_timeout_changes_no_finding(tmp_path, monkeypatch, lookups):
+    for i, lookup in enumerate([*lookups, "mismatch"]):
+        files = write_files(tmp_path, [OWN if lookup == "match" else leaf(ROOT, address="127.0.0.9")], [ROOT])
+        if i == 0:
+            server = Server(peer_tls=PeerTlsSettings(**files))
+        monkeypatch.setattr(certificate_checks, "DNS_TIMEOUT_S", 0 if lookup == "timeout" else 60)
+        before = server.report.warnings, server.report.failures
+        await (server.poll() if i else server.monitor.start())
+        assert lookup != "timeout" or (server.report.warnings, server.report.failures) == before
+    assert (len(server.report.failures), len(server.report.warnings)) == ((1, 0) if "match" in lookups else (0, 1))
+
+
+async def test_expiry_is_reported_while_the_mount_hangs(tmp_path, monkeypatch):
+    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], [ROOT]), reload=False))
+    responds, finished = threading.Event(), []
+    monkeypatch.setattr(contexts, "_signature", lambda _: finished.append(responds.wait(30)))
+    await server.poll()
+    await server.poll(day=366)
+    assert (len(server.report.failures), finished) == (1, [])
+    responds.set()
+
+
+async def test_reload_releases_the_old_context(tmp_path):
+    server = await start(tls=TlsSettings(**write_files(tmp_path, [OWN], [ROOT])))
+    old = weakref.ref(server.clients.context())
+    write_files(tmp_path, [leaf(ROOT)], [ROOT])
+    server.clients.context()
+    with trio.fail_after(10):
+        while old() is not None:  # The inspection's thread may still be returning.
+            gc.collect()
+            await trio.sleep(0.05)

@@ -56,7 +56,7 @@ _REPLACEMENTS: Final = {
     r"fipsmode|admin(ratelimiter.*|restoreenabled|snapshotenabled)": "only a zoo.cfg sets this; see --config",
     r"electionalg": "remove it, because there is only one election algorithm",
     r"(heartbeat|election(timeout|time)).*": "heartbeats and their timeout follow tick_time_ms and sync_limit_ticks",
-    r"cert(ificate)?(file)?|key": "key_file in [tls] or [peer_tls] names a file with the key and its certificate",
+    r"cert(ificate)?(file)?|key": "key_file in [tls] or [peer_tls] names the key, and certificate_file its certificate",
     r"ca(cert)?(file)?": "trust_file in [tls] or [peer_tls] names the file of the certificate authority",
     r"skipacl": "write skip_acl in [auth]",
     r"ssl(quorum.*)|portunification": "TLS between servers is configured in [peer_tls]",

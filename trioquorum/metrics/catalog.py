@@ -161,6 +161,7 @@ CATALOG: Final = EVENT_METRICS | {
         GAUGE, "Length of the validity period of each certificate in use, with the label `shown_to`"
     ),
     "trioquorum_certificate_problems": Metric(GAUGE, "Reasons why the next TLS handshake would fail"),
+    "trioquorum_certificate_reload_errors": Metric(GAUGE, "Reasons why changed TLS files cannot be loaded"),
     "trioquorum_epoch": Metric(GAUGE, "The current epoch"),
     "trioquorum_feed_events": Metric(COUNTER, "Events published to the web page"),
     "trioquorum_leader": Metric(GAUGE, "The leader's id"),

@@ -26,6 +26,8 @@ class CertificateReport(msgspec.Struct):
     """The reasons why the next handshake would fail, each with the monotonic time at which it was found."""
     warnings: list[str] = []
     expiries: list[TrustExpiry] = []
+    reload_errors: int = 0
+    """The number of distinct errors with which changed files currently fail to load."""
 
     def format_lines(self, ms_since: Callable[[float], int]) -> list[str]:
         """Return the lines for ``conf``. A failure begins with its age in milliseconds."""
@@ -40,6 +42,7 @@ class CertificateReport(msgspec.Struct):
         }
         return {
             "trioquorum_certificate_problems": len(self.failures),
+            "trioquorum_certificate_reload_errors": self.reload_errors,
             **{f"trioquorum_trust_expires_seconds{{{labels}}}": it.ends for labels, it in series.items()},
             **{f"trioquorum_trust_lifetime_seconds{{{labels}}}": it.ends - it.begins for labels, it in series.items()},
         }

@@ -47,6 +47,7 @@ NOT_RUN = {
     ("ops/docs/passwords.md", "create /billing"): "the same",
     ("ops/docs/credentials.md", "-revoke"): "tests/compatibility/interop/credentials runs it",
     ("ops/docs/credentials.md", "-gencrl"): "the same",
+    ("ops/docs/tls.md", "certificate_file"): "the same",
     ("ops/docs/containers.md", "podman build"): "needs podman; ops/nightly containers builds and runs the image",
     ("ops/docs/containers.md", "podman-compose"): "the same",
     ("ops/docs/containers.md", "kubectl apply"): "the same",

@@ -181,16 +181,24 @@ def test_backup_fails_when_no_member_is_reachable(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.realtime
-def test_backup_from_peers_with_tls_and_sasl(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_two_files", [False, True])
+def test_backup_from_peers_with_tls_and_sasl(tmp_path: Path, has_two_files: bool) -> None:
     peer_tls(tmp_path, "127.0.0.1")
+    certificate = ""
+    if has_two_files:
+        key, begin, rest = (tmp_path / "peer.pem").read_text().partition("-----BEGIN CERTIFICATE")
+        (tmp_path / "peer.pem").write_text(key)
+        (tmp_path / "peer.crt").write_text(begin + rest)
+        certificate = f'certificate_file = "{tmp_path}/peer.crt"\n'
     quorum, election, client = free_ports(3)
     file = tmp_path / "peers.toml"
     file.write_text(
         f'[[peer]]\nid = 1\nquorum = "tcp://127.0.0.1:{quorum}"\nelection = "tcp://127.0.0.1:{election}"\n'
         f'client = "tcp://127.0.0.1:{client}"\n'
-        f'[peer_tls]\nkey_file = "{tmp_path}/peer.pem"\ntrust_file = "{tmp_path}/authority.pem"\n'
+        f'[peer_tls]\nkey_file = "{tmp_path}/peer.pem"\ntrust_file = "{tmp_path}/authority.pem"\n{certificate}'
         '[peer_sasl]\nusers = { peer = "a secret" }\nuser = "peer"\npassword = "a secret"\n'
     )
+    assert run("check", file, "--id", 1)[0] == 0
     with Server(load_peers_toml(file, 1, tmp_path / "data")):
         code, out, err = run("backup", tmp_path / "backup", "--peers", file)
     assert (code, f"tcp://127.0.0.1:{quorum}" in out) == (0, True), err

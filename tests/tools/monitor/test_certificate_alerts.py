@@ -23,11 +23,16 @@ pytestmark = [
 ]
 
 
-async def assert_alerts(directory, chain, trusted, alerts_by_day, **options):
+async def assert_alerts(directory, chain, trusted, alerts_by_day, *, loses_key=False, **options):
     """Assert that exactly the given alerts fire on each day, counted from now, if no file is renewed."""
     now, tests = wall_clock_ms() // 1000, []
     tls = TlsSettings(**write_files(directory, chain, trusted), port_unification=True, **options)
     async with server(directory, tls=tls) as (_, ask):
+        if loses_key:
+            (directory / "key").unlink()
+            with trio.fail_after(60):
+                while b"_reload_errors 1" not in await ask("/metrics"):
+                    await trio.sleep(0.5)
         samples = re.findall(r"(?m)^(trioquorum_(?:certificate|trust)_.*) (\d+)$", (await ask("/metrics")).decode())
     for day, alerts in alerts_by_day.items():
         origin = int(now + day * DAY_S)  # promtool's clock starts at 0.
@@ -72,3 +77,8 @@ async def test_ca_expiry_beside_a_retired_ca(tmp_path):
 async def test_unusable_certificate(tmp_path):
     root = ca("root")
     await assert_alerts(tmp_path, [leaf(root, begins=1)], [root], {0: ["CertificateUnusable"]})
+
+
+async def test_failed_reload(tmp_path):
+    root = ca("root")
+    await assert_alerts(tmp_path, [leaf(root)], [root], {0: ["CertificateReloadFails"]}, loses_key=True)

@@ -134,7 +134,8 @@ def with_credentials(
         ConfigError: a file is missing or invalid.
     """
     tcp = None if peer_tls is None else PeerTls(peer_tls, events)
-    wss = tcp if links is None else PeerTls(links, events, "wss peers" if tcp and links.certificate_file else "peers")
+    has_own_certificate = peer_tls and links and links.certificate_file != peer_tls.certificate_file
+    wss = tcp if links is None else PeerTls(links, events, "wss peers" if has_own_certificate else "peers")
     token = "" if links is None else links.token
     transports = transports.wrapped(
         lambda each: each.with_credentials(token, wss) if hasattr(each, "with_credentials") else each

@@ -18,9 +18,11 @@ from tests.kit.command_line import run
 from tests.kit.launcher import (
     HOST,
     REPOSITORY,
+    WITHIN_S,
     Server,
     ServerGroup,
     checkout_variables,
+    four_letter,
     peer_table,
     port_tables,
     serve_command,
@@ -193,6 +195,14 @@ class Deployment(ServerGroup[Server]):
             with connect(address, login) as client:
                 client.sync(JOBS)
                 assert acknowledged <= {f"{JOBS}/{name}" for name in client.get_children(JOBS)}
+        if self.has_tls:
+            wait_until("no certificate warning is left", lambda: not self.certificate_findings())
+
+    def certificate_findings(self):
+        """Return the failures and warnings that the servers report about their TLS files."""
+        replies = [four_letter(port, "conf", WITHIN_S) for port in self.ports.values()]
+        assert all("serverId=" in reply for reply in replies)
+        return [line for reply in replies for line in reply.splitlines() if line.startswith("certificate")]
 
 
 class ZooCfgDeployment(Deployment):

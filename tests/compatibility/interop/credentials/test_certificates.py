@@ -2,6 +2,7 @@
 
 import subprocess
 import time
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from tests.compatibility.interop.kdc import CLIENT, SERVER, needs_kdc
 from tests.kit.certificates import Authority, openssl, subject
 from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
+from tests.project.docs.pages import blocks
 from trioquorum.client import State
 
 pytestmark = [pytest.mark.interop, pytest.mark.realtime]
@@ -71,22 +73,30 @@ def wait_for_expiry(deployment, expires):
 
 
 def mount_secret(path, certificate):
-    """Update ``path`` as Kubernetes does: it is a constant link into a directory link, which is swapped."""
-    version, data = path.with_name(f"..{certificate.stem}"), path.with_name("..data")
-    version.mkdir()
-    install(version / path.name, certificate)
-    path.with_name("..next").symlink_to(version)
-    path.with_name("..next").replace(data)
-    if not path.is_symlink():
-        path.unlink()
-        path.symlink_to(data / path.name)
+    """Update a Secret beside ``path`` as Kubernetes does: its files link into ``..data``, a link that is swapped."""
+    secret = path.with_name("tls")
+    version = secret / f"..{certificate.stem}"
+    version.mkdir(parents=True)
+    key, begin, rest = certificate.read_bytes().partition(b"-----BEGIN CERTIFICATE")
+    for name, content in ("tls.key", key), ("tls.crt", begin + rest):
+        install(version / name, content)
+        if not (secret / name).is_symlink():
+            (secret / name).symlink_to(f"..data/{name}")
+    (secret / "..next").symlink_to(version.name)
+    (secret / "..next").replace(secret / "..data")
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("scheme", "overwrite"), [("tcp", install), ("wss", mount_secret)])
+@pytest.mark.parametrize(
+    ("scheme", "overwrite"),
+    sample([("tcp", install), ("tcp", mount_secret), ("wss", mount_secret)], long=[("tcp", mount_secret)]),
+)
 def test_renew_a_servers_certificate(deployment, ca, scheme, overwrite):
     deployment.scheme = scheme
     login, old = turn_on_tls(deployment, ca, crl=True)
+    if overwrite is mount_secret:
+        (lines,) = (block for block in blocks("ops/docs/tls.md", "toml") if "certificate_file" in block)
+        for name, file in tomllib.loads(lines.replace("/etc/trioquorum", "$HOME")).items():
+            deployment.settings |= {f"tls.{name}": file, f"peer_tls.{name}": file}
     for i in IDS:
         overwrite(deployment.homes[i] / "server.pem", old[i])
     deployment.start(login)
