@@ -1,8 +1,10 @@
 """Calls are sent once each, in the order in which they were made, even if they wait for a connection or a slot."""
 
+import gc
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
 
 import anyio
 import pytest
@@ -10,8 +12,10 @@ import trio
 
 from tests.client.kit import BACKENDS, SESSION, play, reply_frame, stat
 from tests.kit.launcher import WITHIN_S, wait_until
-from trioquorum.client import ConnectionLoss, SessionExpiredError, State, blocking, connect, session
+from tests.kit.samples import sample
+from trioquorum.client import ConnectionLoss, SessionExpiredError, State, blocking, connect, connect_tcp, session
 from trioquorum.client.core import request_path
+from trioquorum.client.lease import LEASE_SHARE, RENEWAL_FRACTION
 from trioquorum.client.recipes import Lock
 from trioquorum.errors import LocalProtocolError
 from trioquorum.testing import open_ensemble
@@ -228,3 +232,69 @@ async def test_calls_that_wait_under_a_lock_precede_its_release(waits_for, is_ba
             await trio.sleep(0.001)
         value, parent = await client.exists("/value"), await client.exists("/lock")
         assert (value.version, value.mzxid < parent.pzxid) == (20, True)
+
+
+@pytest.mark.parametrize(
+    ("calls", "slots"), sample([(500, 10), (50_000, session.REQUESTS_INFLIGHT_MAX)], quick=[(500, 10)])
+)
+async def test_backlog_delays_no_heartbeat(calls, slots, autojump_clock, monkeypatch):
+    """The backlog takes 50 round trips, which is two session timeouts. A heartbeat waits only for one free slot."""
+    monkeypatch.setattr(session, "REQUESTS_INFLIGHT_MAX", slots)
+    network, round_trip_s, lease_left_s = MemoryNetwork(), 0.4, []
+
+    async def read():
+        await client.exists("/")
+        lease_left_s.append(lease.expires_at - lease.clock())
+
+    async with open_ensemble(network) as ensemble, ensemble.client(1, request_timeout_ms=60_000) as client:
+        lease = client.shared_session.lease
+        async with Lock(client, "/lock"), trio.open_nursery() as nursery:
+            network.delay("client", "peer1", round_trip_s / 2)
+            for _ in range(calls):
+                nursery.start_soon(read)
+    assert len(lease_left_s) == calls
+    assert min(lease_left_s) >= (LEASE_SHARE - RENEWAL_FRACTION) * lease.timeout_s - 2 * round_trip_s
+
+
+VALUE_BYTES = 500_000
+FAILED_CALLS = 20
+
+
+@contextmanager
+def assert_values_are_freed():
+    """Check that the block's values are freed without a garbage collection. The last call's may still be referenced."""
+    gc.disable()
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[0] < FAILED_CALLS * VALUE_BYTES
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+
+
+@pytest.mark.realtime
+@on_both_backends
+def test_call_on_an_ended_session_frees_its_data(backend, server):
+    async def main():
+        async with connect_tcp(server.hosts) as client:
+            pass
+        with assert_values_are_freed():
+            for _ in range(FAILED_CALLS):
+                with pytest.raises(SessionExpiredError):
+                    await client.set("/", bytes(VALUE_BYTES))
+
+    anyio.run(main, backend=backend)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("failure", ["ended session", "too large", "too large under a lock"])
+def test_failed_blocking_call_frees_its_data(failure, server, path):
+    with blocking.Client(server.hosts, renew=False, request_bytes_max=VALUE_BYTES) as client:
+        if is_ended := failure == "ended session":
+            server.expire(client)
+            wait_until("the session has ended", lambda: client.state.ended)
+        with blocking.Lock(client, path) if "lock" in failure else nullcontext(), assert_values_are_freed():
+            for _ in range(FAILED_CALLS):
+                with pytest.raises(SessionExpiredError if is_ended else LocalProtocolError):
+                    client.set("/", bytes(VALUE_BYTES))

@@ -4,10 +4,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
+import anyio
 import pytest
 
+from tests.client.kit import BACKENDS
 from tests.kit.launcher import wait_until
-from trioquorum.client import SessionExpiredError, TimedOut, blocking
+from trioquorum.client import SessionExpiredError, TimedOut, blocking, connect_tcp, recipes
 from trioquorum.testing import ZooKeeper
 
 pytestmark = pytest.mark.realtime
@@ -117,3 +119,29 @@ def test_work_that_does_not_return_after_a_handover_is_reported(path, caplog):
 
     with ZooKeeper(1, {"tick_time_ms": 100}) as server, handed_over(server, path, work) as close:
         close()
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("wait", WAITS)
+def test_blocking_wait_under_a_lost_async_lock_spares_the_async_client(wait, backend, server, client, path):
+    def expire_during_the_wait(holder):
+        for _ in range(40):  # The wait usually begins within these round trips; either order must work.
+            client.sync(path)
+        server.expire(holder)
+
+    async def wait_under_lock(holder):
+        async with recipes.Lock(holder, f"{path}-lock"):
+            pool.submit(expire_during_the_wait, holder)
+            await anyio.to_thread.run_sync(WAITS[wait], client, path)
+
+    async def main():
+        async with connect_tcp(server.hosts) as holder:
+            with pytest.raises(SessionExpiredError):
+                await wait_under_lock(holder)
+            async with recipes.Lock(holder, f"{path}-lock", timeout=SOON_S):
+                await holder.set(path, b"works again")
+
+    client.ensure(path)
+    with ThreadPoolExecutor(1) as pool:
+        anyio.run(main, backend=backend)
+    assert client.get(path)[0] == b"works again"

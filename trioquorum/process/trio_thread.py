@@ -239,6 +239,10 @@ class _Result(Generic[T]):
             raise self._error
         return self._value
 
+    def discard_error(self) -> None:
+        """Drop the exception after the last call of ``result``, as its traceback forms a cycle with this object."""
+        self._error = None
+
 
 class ThreadTask(_Result[T]):
     """A task of a ``TrioThread``, for other threads. It exists before it starts, so it can always be cancelled."""
