@@ -153,6 +153,38 @@ def test_attempt_restarts_when_its_host_returns(server, dns, monkeypatch, dns_fa
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_intermittent_dns_aborts_one_attempt_per_outage(server, dns, monkeypatch, backend):
+    """Each attempt begins with a failed lookup, and lasts until a repeated lookup has succeeded."""
+    connect_address, aborted = anyio.connect_tcp, []
+
+    async def connect_slowly(host, port):
+        answers, dns.fault = dns.answered["a.test"], None
+        try:
+            await wait_until(lambda: dns.answered["a.test"] > answers)
+            await anyio.sleep(0.1 if aborted else 20)
+        except anyio.get_cancelled_exc_class():
+            aborted.append(host)
+            dns.fault = "EAI_AGAIN"
+            raise
+        return await connect_address(host, port)
+
+    async def main():
+        async with connect_tcp(f"a.test:{server.port}") as client:
+            monkeypatch.setattr(anyio, "connect_tcp", connect_slowly)
+            for _ in range(2):
+                await anyio.sleep(0.1)  # A connection that lasts for FIRST_REFRESH_S ends the outage.
+                dns.fault = "EAI_AGAIN"
+                client.shared_session.dialer.disconnect("the test begins an outage")
+                await wait_until(lambda: aborted and (client.state.connected or len(aborted) > 1))
+                assert aborted == [HERE]
+                aborted.clear()
+
+    monkeypatch.setattr(host_addresses, "REFRESH_TIMEOUT_S", 20)
+    monkeypatch.setattr(host_addresses, "RETRY_DELAY_S", 0.01)
+    anyio.run(main, backend=backend)
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
     dial = Server("a.test", server.port)
