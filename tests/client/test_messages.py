@@ -55,3 +55,12 @@ def test_an_error_with_a_fixed_code_needs_no_argument(code):
 def test_the_base_error_asks_for_a_code(arguments):
     with pytest.raises(TypeError, match=r"such as Code\.CONNECTIONLOSS"):
         RequestFailed(*arguments)
+
+
+@pytest.mark.parametrize("command", ["ls /", "status"])
+def test_commands_accept_a_trailing_comma_and_name_a_space(command, server):
+    def run(hosts):
+        return CliRunner().invoke(cli.app, [*command.split(), "--ensemble", hosts])
+
+    assert run(f"{server.hosts},").exit_code == 0
+    assert "contains a space" in " ".join(run(f"{server.hosts} {server.hosts}").stderr.split())

@@ -122,6 +122,18 @@ def test_chroot_may_be_repeated_per_server(hosts):
     assert (servers, chroot.path) == ([("a", 1), ("b", 2181)], "/app")
 
 
+@pytest.mark.parametrize("hosts", ["a:1,b,", "a:1, b, ", "a:1,b,/app", "a:1,b/app,", "a:1/app,b/app,"])
+def test_trailing_comma_is_accepted(hosts):
+    servers, chroot = split_hosts(hosts)
+    assert (servers, chroot.path) == ([("a", 1), ("b", 2181)], "/app" if "/" in hosts else "")
+
+
+@pytest.mark.parametrize("hosts", ["a b", "a:1 b:2", "a b:2/app", "a,b\tc", "[::1]:1 [::1]:2"])
+def test_space_between_servers_is_named_as_the_cause(hosts):
+    with pytest.raises(ConfigError, match="contains a space; separate servers with commas"):
+        split_hosts(hosts)
+
+
 @pytest.mark.parametrize("hosts", ["a/app,b", "a/app,b/other", "a/x,y"])
 def test_conflicting_chroots_are_rejected(hosts):
     with pytest.raises(ConfigError, match="several chroots"):

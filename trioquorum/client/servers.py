@@ -138,6 +138,7 @@ def split_hosts(text: str) -> tuple[list[tuple[str, int]], Chroot]:
     scheme, is_url, rest = text.partition("://")
     if is_url:
         raise ConfigError(f"{text!r} is a URL; write it without {scheme}://, like {rest or '127.0.0.1:2181'}")
+    text = _strip_trailing_comma(text)
     servers, slash, chroot = text.partition("/")
     if "," in chroot:
         parts = [part.partition("/") for part in text.split(",")]
@@ -165,17 +166,32 @@ def parse_hosts(hosts: str) -> list[tuple[str, int]]:
     if "," not in hosts and len(hosts.split()) > 1:
         raise ConfigError(f"{hosts!r} is not a server address; separate several addresses with commas, not spaces")
     servers = []
-    for server in hosts.split(","):
-        host, colon, port = server.strip().rpartition(":")
+    for server in split_addresses(hosts):
+        host, colon, port = server.rpartition(":")
         if not colon or port.endswith("]"):
-            host, port = server.strip(), str(CLIENT_PORT)
+            host, port = server, str(CLIENT_PORT)
         bracketed = host.startswith("[") and host.endswith("]")
         if not host or "/" in server or (":" in host and not bracketed) or not _is_port(port):
-            raise ConfigError(
-                f"{server.strip()!r} in {hosts!r} is not a server address; expected a value like 127.0.0.1:2181"
-            )
+            raise ConfigError(f"{server!r} in {hosts!r} is not a server address; expected a value like 127.0.0.1:2181")
         servers.append((host[1:-1] if bracketed else host, int(port)))
     return servers
+
+
+def split_addresses(hosts: str) -> list[str]:
+    """Split a list of addresses at its commas. A trailing comma, and spaces around an address, are ignored.
+
+    Raises:
+        ConfigError: an address contains a space.
+    """
+    addresses = [each.strip() for each in _strip_trailing_comma(hosts).split(",")]
+    for address in addresses:
+        if len(address.split()) > 1:
+            raise ConfigError(f"the address {address!r} contains a space; separate servers with commas, like zk1,zk2")
+    return addresses
+
+
+def _strip_trailing_comma(text: str) -> str:
+    return re.sub(r"(?<=[^,]),\s*$", "", text)
 
 
 def _is_port(text: str) -> bool:
