@@ -343,3 +343,28 @@ def test_a_task_is_unwinding_from_its_cancellation_until_it_has_handled_it(nest)
         assert (loops.is_unwinding(task), task.cancelling()) == (False, 1)
 
     asyncio.run(main())
+
+
+PROBE_DURING_IMPORT = """
+import sys, threading
+from trioquorum.runtime import loops, parties, workers
+
+def probe():
+    print(parties.Party().is_current(), loops.on_trio(), workers.find_jobs())
+
+def probe_at_each_submodule(event, arguments):
+    if event == "import" and arguments[0].startswith(f"{sys.argv[1]}."):
+        (thread := threading.Thread(target=probe)).start()
+        thread.join()
+
+sys.addaudithook(probe_at_each_submodule)
+__import__(sys.argv[1])
+"""
+
+
+@pytest.mark.slow
+@on_both_loops
+def test_probes_ignore_a_library_that_another_thread_is_importing(backend):
+    command = [sys.executable, "-c", PROBE_DURING_IMPORT, backend]
+    ran = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (set(ran.stdout.splitlines()), ran.stderr) == ({"True False {}"}, "")

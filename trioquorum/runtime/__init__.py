@@ -9,15 +9,23 @@ continue uses ``try_probe``.
 """
 
 import logging
+import sys
 import traceback
 from collections.abc import Callable
 from functools import cache
+from types import ModuleType
 from typing import Final, TypeVar, TypeVarTuple
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
 _failed_lines: Final[set[tuple[str, int]]] = set()
+
+
+def find_imported(name: str) -> ModuleType | None:
+    """Return a module if its import is complete. ``sys.modules`` also lists one that another thread is importing."""
+    module = sys.modules.get(name)
+    return None if module is None or getattr(module.__spec__, "_initializing", False) else module
 
 
 @cache

@@ -15,7 +15,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from trioquorum.runtime import report_unknown_layout
+from trioquorum.runtime import find_imported, report_unknown_layout
 
 WITH_OPCODES: Final = frozenset(dis.opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in dis.opmap)
 
@@ -68,7 +68,7 @@ class Party:
 
 
 def _current_task() -> Any:
-    trio, asyncio = sys.modules.get("trio"), sys.modules.get("asyncio")
+    trio, asyncio = find_imported("trio"), find_imported("asyncio")
     if trio is not None and trio.lowlevel.in_trio_task():
         return trio.lowlevel.current_task()
     try:

@@ -11,7 +11,7 @@ from functools import partial
 from types import FrameType, MethodType
 from typing import Any, Final
 
-from trioquorum.runtime import report_unknown_layout
+from trioquorum.runtime import find_imported, report_unknown_layout
 from trioquorum.runtime.parties import call_without_gc, find_pool_job, module_of, read_stack
 
 TRIO_THREAD_CACHE: Final = "trio._core._thread_cache"
@@ -25,9 +25,10 @@ _pids_with_workers: Final = {os.getpid()}
 def find_jobs(threads: Iterable[threading.Thread] | None = None, *, with_executors: bool = False) -> Jobs:
     """Return the jobs of AnyIO's and Trio's workers among ``threads``, by default all; optionally also of executors."""
     threads = [each for each in (threading.enumerate() if threads is None else threads) if each.is_alive()]
+    has_trio = find_imported("trio") is not None  # Read first, because another thread may complete the import.
     trio_worker = getattr(sys.modules.get(TRIO_THREAD_CACHE), "WorkerThread", None)
     is_known = hasattr(trio_worker, "_handle_job") and hasattr(threading.main_thread(), "_target")
-    if "trio" in sys.modules and not is_known:
+    if has_trio and not is_known:
         report_unknown_worker()
         return dict.fromkeys(each for each in threads if each is not threading.current_thread())
     workers = {each: worker for each in threads if (worker := _find_worker(each, trio_worker)) is not None}
