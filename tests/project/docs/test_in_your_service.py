@@ -2,19 +2,23 @@
 
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor  # concurrent HTTP requests
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import groupby
 from textwrap import dedent
 
 import pytest
 
+from tests.client.servers import place as place
 from tests.kit.launcher import free_ports, wait_until
-from tests.project.docs.pages import blocks, read, steps
+from tests.project.docs.pages import blocks, file_name, read, steps
 from tests.project.docs.user import assert_shown, fetch
+from trioquorum.client import Code, TransactionFailed
 from trioquorum.client.blocking import Client, Election, Lock
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -150,6 +154,31 @@ def test_celery(start, operator, tmp_path):
         contenders = Lock(operator, "/locks/account-7").contenders
         wait_until("three processes wait", lambda: len({name[:16] for name in contenders()}) == 4, WITHIN_S)
     wait_until("no withdrawal is lost", lambda: operator.get("/accounts/7")[0] == b"40", WITHIN_S)
+
+
+def test_delayed_write_of_the_celery_task_loses_no_withdrawal(place, tmp_path, monkeypatch):
+    """ZooKeeper can apply a first attempt after its retry. That needs a race, so this test sends the late copy."""
+    pytest.importorskip("celery")
+    (program,) = (it for it in blocks("ops/docs/in-your-service.md", "python") if file_name(it) == "tasks.py")
+    (tmp_path / "tasks.py").write_text(program)
+    monkeypatch.setenv("ZOOKEEPER_HOSTS", place.hosts)
+    monkeypatch.setattr("celery._state._on_app_finalizers", set())  # Celery would reuse an earlier case's task.
+    tasks, attempts = runpy.run_path(str(tmp_path / "tasks.py")), []
+
+    def attempt_twice(call, *arguments):
+        attempts.append(partial(call, *arguments))
+        retry(call, *arguments)  # As if this reply were lost.
+        return retry(call, *arguments)
+
+    with closing(tasks["client"]) as client:
+        client.create("/accounts/7", b"100", parents=True)
+        retry, client.retry = client.retry, attempt_twice
+        tasks["withdraw"](7, 1)
+        delayed_write = attempts[-1]
+        tasks["withdraw"](7, 10)
+        with pytest.raises(TransactionFailed) as refusal:
+            delayed_write()
+        assert (refusal.value.code, client.get("/accounts/7")[0]) == (Code.NONODE, b"89")
 
 
 def test_embedded_cluster(start, tmp_path):
