@@ -3,12 +3,15 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import product
 
 import anyio
 import pytest
 
 from tests.client.kit import BACKENDS
 from tests.kit.launcher import wait_until
+from tests.kit.relays import SilenceableRelay
+from tests.kit.samples import sample
 from trioquorum.client import SessionExpiredError, TimedOut, blocking, connect_tcp, recipes
 from trioquorum.testing import ZooKeeper
 
@@ -121,27 +124,26 @@ def test_work_that_does_not_return_after_a_handover_is_reported(path, caplog):
         close()
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("wait", WAITS)
-def test_blocking_wait_under_a_lost_async_lock_spares_the_async_client(wait, backend, server, client, path):
-    def expire_during_the_wait(holder):
-        for _ in range(40):  # The wait usually begins within these round trips; either order must work.
-            client.sync(path)
-        server.expire(holder)
-
+@pytest.mark.parametrize(("wait", "backend"), sample(product(WAITS, BACKENDS), long=[("queue", "asyncio")]))
+def test_blocking_wait_under_a_lapsed_async_lock_spares_the_async_client(wait, backend, path):
     async def wait_under_lock(holder):
-        async with recipes.Lock(holder, f"{path}-lock"):
-            pool.submit(expire_during_the_wait, holder)
+        async with recipes.Lock(holder, "/lock"):
+            relay.silence()
             await anyio.to_thread.run_sync(WAITS[wait], client, path)
 
     async def main():
-        async with connect_tcp(server.hosts) as holder:
+        async with connect_tcp(relay.hosts, session_timeout_ms=2000) as holder:
             with pytest.raises(SessionExpiredError):
                 await wait_under_lock(holder)
-            async with recipes.Lock(holder, f"{path}-lock", timeout=SOON_S):
+            relay.heal()
+            async with recipes.Lock(holder, "/lock", timeout=SOON_S):
                 await holder.set(path, b"works again")
 
-    client.ensure(path)
-    with ThreadPoolExecutor(1) as pool:
+    with (
+        ZooKeeper(1, {"tick_time_ms": 500}) as server,
+        SilenceableRelay(server.port) as relay,
+        blocking.Client(server.hosts) as client,
+    ):
+        client.ensure(path)
         anyio.run(main, backend=backend)
-    assert client.get(path)[0] == b"works again"
+        assert client.get(path)[0] == b"works again"
