@@ -9,6 +9,7 @@ from trio.testing import MockClock
 from tests.peer.leadership import leaderships
 from trioquorum.errors import NotHandedOver, TrioquorumError
 from trioquorum.events import Elected, Event, StateChanged
+from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.testing import open_ensemble
 from trioquorum.wire.quorum import PacketType, decode_packets
 from trioquorum_transports.memory import MemoryNetwork
@@ -64,6 +65,20 @@ async def test_handover_under_load_keeps_acknowledged_writes(autojump_clock: Moc
         async with ensemble.client(leader) as client:
             await client.sync("/")
             assert {f"/{name}" for name in await client.get_children("/")} >= set(acknowledged)
+
+
+async def test_query_that_directly_follows_uptodate_is_answered(autojump_clock: MockClock, monkeypatch) -> None:
+    receive, handlers = LearnerHandler._receive, []
+
+    async def query_and_receive(handler):
+        assert handler.send_handover_query()
+        handlers.append(handler)
+        await receive(handler)
+
+    monkeypatch.setattr(LearnerHandler, "_receive", query_and_receive)
+    async with open_ensemble(MemoryNetwork(), peers=9):
+        await trio.sleep(0.1)
+        assert [handler.handover_zxid is not None for handler in handlers] == [True] * 8
 
 
 async def test_handover_of_empty_epoch(autojump_clock: MockClock) -> None:

@@ -437,3 +437,10 @@ async def test_alerts_on_expiring_certificate(autojump_clock, tmp_path):
         prometheus.admins[2].state.certificates["peers"] = 20 * 86400
         await prometheus.scrape(1)
     assert prometheus.firing(tmp_path) == {"CertificateExpires"}
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_only_a_second_digest_mismatch_keeps_alerting(tmp_path, count):
+    prometheus = Prometheus()
+    prometheus.add_constants({'digest_mismatches_count{job="zookeeper",instance="1"}': count}, minutes=10)
+    assert ("TreesDiffer" in prometheus.firing(tmp_path)) == (count == 2)
