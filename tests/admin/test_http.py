@@ -124,3 +124,20 @@ async def test_conditional_requests(connect, condition, status):
     assert found == status
     assert ("Content-Length" in headers) is (status == 200)
     assert parsedate_to_datetime(headers["Date"]).tzname() == "UTC"
+
+
+async def test_unexpected_error_is_logged_once_a_minute(autojump_clock, caplog):
+    async def fail(head):
+        raise KeyError(head.path)
+
+    settings = AdminSettings(host="127.0.0.1", port=8081, token=TOKEN)
+    port = AdminPort(settings, open_paths={}, paths={"/bug/": fail}, endpoints={})
+    for number in range(100):
+        ours, theirs = memory_stream_pair()
+        await ours.send_all(request("GET", f"/bug/{number}"))
+        await port.serve_stream(theirs)
+        await trio.sleep(1)
+    first, second = caplog.messages
+    assert f"KeyError: '/bug/0' ({__file__}:" in first
+    assert "KeyError: '/bug/60'" in second
+    assert port.failures == 100

@@ -1,12 +1,15 @@
 """WebSocket-specific cases: authentication, invalid messages, and whole ensembles over WebSocket."""
 
+import io
+import json
 from collections.abc import AsyncIterator
 
 import pytest
 import trio
-from trio_websocket import ConnectionClosed, ConnectionRejected, wrap_client_stream
+from trio_websocket import ConnectionClosed, ConnectionRejected, WebSocketConnection, wrap_client_stream
 
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
+from trioquorum.process import log
 from trioquorum.transport import Address
 from trioquorum_transports.websocket import HANDSHAKES_MAX, RESOURCE, SUBPROTOCOL, WebSocketListener, WebSocketTransport
 
@@ -70,6 +73,28 @@ async def test_reader_tasks_are_named_after_their_links(listener: WebSocketListe
     await accepted.aclose()
     assert f"WebSocket reader of the link to {listener.address}" in names
     assert f"WebSocket reader of the link from {accepted.remote}" in names
+
+
+async def test_unexpected_reader_error_is_logged_at_a_bounded_rate(listener: WebSocketListener, monkeypatch) -> None:
+    async def fail(*_):
+        raise ValueError("planted")
+
+    monkeypatch.setattr(WebSocketConnection, "_handle_message_event", fail)
+    log.configure("info", json=True, stream=(output := io.StringIO()))
+    remotes = []
+    for _ in range(3):
+        dialled = await WebSocketTransport(token="the secret").connect(
+            listener.address, frame_bytes_max=FRAME_BYTES_MAX
+        )
+        accepted = await listener.accept()
+        remotes.append(accepted.remote)
+        await dialled.send(b"hello")
+        with trio.fail_after(10), pytest.raises(LinkClosed):
+            await dialled.receive()
+        await dialled.aclose()
+        await accepted.aclose()
+    [line] = map(json.loads, output.getvalue().splitlines())
+    assert line["event"] == f"the link from {remotes[0]} failed with an unexpected ValueError: planted"
 
 
 async def test_valid_peer_is_accepted_after_rejection(listener: WebSocketListener) -> None:

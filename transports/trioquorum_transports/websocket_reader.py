@@ -1,6 +1,8 @@
 """Support for trio-websocket: the reader task of a connection, and a byte stream that signals its end."""
 
 import contextvars
+import logging
+import math
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
@@ -11,6 +13,9 @@ from trio_websocket import ConnectionRejected, WebSocketConnection
 from trioquorum.errors import LINK_TOKEN_REFUSED
 
 CLOSE_TIMEOUT_S: Final = 0.2  # timeout for the WebSocket closing handshake
+LOG_INTERVAL_S: Final = 60.0  # between two reports of an unexpected error, for all links together
+
+_next_report_at: Final = trio.lowlevel.RunVar[float]("next WebSocket error report", default=-math.inf)
 
 Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 Wrap = Callable[[trio.Nursery], Awaitable[WebSocketConnection]]
@@ -75,7 +80,7 @@ class Reader:
 
     def start(self, wrap: Wrap, link_name: str) -> None:
         """Start the task. It inherits the caller's context, so that it is attributed to the same peer."""
-        spawn(self._run, wrap, name=f"WebSocket reader of {link_name}")
+        spawn(self._run, wrap, link_name, name=f"WebSocket reader of {link_name}")
 
     async def aclose(self) -> None:
         """Run the closing handshake if the connection is open, close it, and wait for the task to end."""
@@ -85,15 +90,15 @@ class Reader:
         with trio.CancelScope(shield=True):
             await self._done.wait()
 
-    async def _run(self, wrap: Wrap) -> None:
+    async def _run(self, wrap: Wrap, link_name: str) -> None:
         try:
-            await self._hold_open(wrap)
+            await self._hold_open(wrap, link_name)
         finally:
             self._stream.abort()
             self.opened.set()
             self._done.set()
 
-    async def _hold_open(self, wrap: Wrap) -> None:
+    async def _hold_open(self, wrap: Wrap, link_name: str) -> None:
         await trio.lowlevel.checkpoint()
         try:
             with self._scope:
@@ -107,6 +112,12 @@ class Reader:
                     nursery.cancel_scope.cancel(reason="the link is closed")
         except* Exception as errors:  # noqa: BLE001  # A library error or bad input ends only this link.
             self.failure = _first_line(errors)
+            # The reader's owner reports a failed handshake.
+            if self.connection is not None and trio.current_time() >= _next_report_at.get():
+                _next_report_at.set(trio.current_time() + LOG_INTERVAL_S)
+                logging.getLogger("trioquorum.transport").error(
+                    "%s failed with an unexpected %s", link_name, self.failure
+                )
 
     async def _cancel_on_stream_end(self, scope: trio.CancelScope) -> None:
         """Cancel the handshake when the stream ends; trio-websocket would keep waiting."""

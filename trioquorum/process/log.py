@@ -3,10 +3,11 @@
 The formats are structlog's. The library is not used, because importing it adds 3 MiB and asyncio to every server.
 """
 
+import logging
 import os
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
@@ -39,6 +40,15 @@ def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
     stream = stream or sys.stderr
     _output.stream, _output.threshold = stream, LEVELS[level]
     _output.render = json_line if json else partial(_text_line, coloured=stream.isatty())
+    LOGGER.getChild("transport").handlers = [_TransportHandler()]
+
+
+class _TransportHandler(logging.Handler):
+    """Writes the errors of transports, which cannot import this module, to the process's log."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError):
+            _write("error", record.getMessage(), {})
 
 
 def _unwritable_stream() -> TextIO:
