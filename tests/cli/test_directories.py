@@ -1,7 +1,9 @@
 """Every command with every kind of directory: it works, or it names what it found and changes nothing."""
 
 import os
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,11 +12,13 @@ from typer.testing import CliRunner
 
 import trioquorum
 from tests.kit.launcher import free_ports
+from tests.storage.kit import image
 from trioquorum.cli import app
 from trioquorum.client.blocking import Client
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.peer import run as peer_run
 from trioquorum.storage import contents
+from trioquorum.storage.compression import unpacker
 from trioquorum.storage.contents import Kind, inspect_directory
 from trioquorum.storage.disk import RealDisk
 from trioquorum.tools.local import ensemble
@@ -109,6 +113,39 @@ COMMANDS = {
     **{f"{name} /stock --at now --data-dir d": {Kind.SERVER} for name in ("ls", "get", "stat", "tree")},
 }
 """Command lines, and the kinds of the directory ``d`` that they accept."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plain", ["none", "oldest", "newest"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(
+            line
+            for line, kinds in COMMANDS.items()
+            if Kind.SERVER in kinds and not re.match("serve|recover good", line)
+        ),
+        "purge d --keep 1",
+        "log truncate d --to 0x25 --dry-run",
+    ],
+)
+def test_missing_snappy_extra_is_not_reported_as_damage(build, monkeypatch, line, plain):
+    """All snapshots are compressed, except the ``plain`` one. A command either works, or asks for the extra."""
+    build({"d/version-2": "directory"})
+    data = image("standalone-snappy")
+    snapshots = sorted((name for name in data if name.endswith(".snappy")), key=lambda name: (len(name), name))
+    for name in {"none": [], "oldest": snapshots[:1], "newest": snapshots[-1:]}[plain]:
+        data[name.removesuffix(".snappy")] = b"".join(unpacker(name).unpack(data.pop(name)))
+    for name, content in data.items():
+        Path("d/version-2", name).write_bytes(content)
+    monkeypatch.setitem(sys.modules, "cramjam", None)
+    before = files()
+    result = run(*line.replace("/stock", "/").split())
+    assert not re.search("damage|corrupt|omit it|log verify", result.output), result.output
+    if result.exit_code:
+        assert result.output.rstrip().endswith("run pip install 'trioquorum[snappy]'"), (result, result.output)
+        assert result.exit_code != 10
+        assert files() == before
 
 
 def test_a_log_directory_does_not_count_as_a_server(build):

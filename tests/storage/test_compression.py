@@ -158,3 +158,13 @@ async def test_missing_snappy_extra_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert not heard.of(SnapshotSkipped)  # an older one would do, but only by luck
     with pytest.raises(StorageError, match=r"pip install 'trioquorum\[snappy\]'"):
         await write_snapshot(MemoryDisk(), DataTree(), heard.events, 5000, "snappy")
+
+
+async def test_scrub_does_not_count_a_missing_snappy_extra_as_damage(autojump_clock, monkeypatch) -> None:
+    disk, heard = MemoryDisk(image("standalone-snappy")), Heard()
+    db = await Database.load(disk, disk, Limits(), heard.events, slow_flush_ms=1000)
+    monkeypatch.setitem(sys.modules, "cramjam", None)
+    scrub = await db.scrub(1 << 30, random.Random(0))
+    assert (scrub.problems, scrub.damaged) == ([], [])
+    warned = {event.file for event in heard.of(SnapshotSkipped) if "trioquorum[snappy]" in event.reason}
+    assert warned == {name for name in disk.files if name.endswith(".snappy")}

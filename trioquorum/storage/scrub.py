@@ -21,6 +21,7 @@ import trio
 
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.storage.advice import diagnose
+from trioquorum.storage.compression import MissingLibrary
 from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_format import follows
 from trioquorum.storage.retention import verify_snapshot
@@ -31,11 +32,15 @@ _T = TypeVar("_T")
 
 
 class Scrub:
-    """One pass over the files. ``run`` fills in ``problems``, and ``damaged`` with the files to take out of use."""
+    """One pass over the files. ``run`` fills in ``problems``, and ``damaged`` with the files to take out of use.
+
+    ``unverified`` maps each snapshot that needs a missing library to the error message.
+    """
 
     def __init__(self, disk: Disk, log: TxnLog, bytes_per_s: int) -> None:
         self.problems: list[str] = []
         self.damaged: list[tuple[Disk, str]] = []
+        self.unverified: dict[str, str] = {}
         self._disk = disk
         self._log = log
         self._bytes_per_s = bytes_per_s
@@ -51,7 +56,7 @@ class Scrub:
         for zxid, name in rng.sample(files, len(files)):
             if zxid is None:
                 spans[name] = await self._verify(self._log.disk, name, partial(self._read_log, name=name))
-            elif await self._verify(self._disk, name, partial(verify_snapshot, name=name, zxid=zxid)) is not None:
+            elif await self._verify(self._disk, name, partial(self._read_snapshot, name=name, zxid=zxid)) is not None:
                 reached = max(reached, zxid)
         has_snapshot, has_hole = reached >= 0, False
         for number, name in enumerate(logs):
@@ -82,6 +87,13 @@ class Scrub:
         else:
             self._purged = True
         return None
+
+    async def _read_snapshot(self, disk: Disk, name: str, zxid: int) -> int:
+        try:
+            return await verify_snapshot(disk, name, zxid)
+        except MissingLibrary as error:
+            self.unverified[name] = str(error)
+            return zxid
 
     async def _read_log(self, disk: Disk, name: str) -> "_Span":
         open_name, size = self._log.durable_end()

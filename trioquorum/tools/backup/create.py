@@ -32,6 +32,7 @@ from trioquorum.peer.links.sasl import PeerAuthenticator
 from trioquorum.peer.links.tls import with_credentials
 from trioquorum.process.clocks import fresh_nonce, fresh_random, wall_clock_ms
 from trioquorum.storage.advice import Diagnosis, Remedy
+from trioquorum.storage.compression import MissingLibrary
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.snapshot_format import SnapshotParser
 from trioquorum.tools.backup import archive
@@ -318,6 +319,8 @@ async def back_up_directory(folder: Path, data_dir: Path, log_dir: Path | None =
     require_log_dir(layout)
     try:
         loaded = await load_directory(*layout.configured)
+    except MissingLibrary:
+        raise
     except StorageError as error:
         raise type(error)(with_advice(error, layout)) from None
     if loaded.loss is not None and loaded.loss.kind is LossKind.UNKNOWN_SOURCE:
