@@ -313,7 +313,7 @@ def wait_listening(page: Page, port: int) -> None:
             page.wait_for_timeout(100)
         else:
             return
-    raise AssertionError("the server did not start")
+    raise AssertionError("too slow: the server did not start")
 
 
 @pytest.fixture

@@ -94,6 +94,7 @@ def test_signal_triggers_graceful_shutdown(started: list[Process], number: signa
 
 @pytest.mark.slow
 @pytest.mark.realtime
+@pytest.mark.server_crashes
 def test_second_signal_forces_exit(started: list[Process]) -> None:
     process = start(started, STUCK)
     assert process.stdout is not None
@@ -154,6 +155,7 @@ async def test_shutdown_timeout_forces_exit(
         ("    raise ValueError('bug')", 1, "trioquorum: stopped by an unexpected ValueError: bug"),
     ],
 )
+@pytest.mark.server_crashes
 def test_fatal_error_sets_exit_code_and_message(started: list[Process], body: str, code: int, last: str) -> None:
     process = start(started, body)
     out, err = process.communicate(timeout=10)

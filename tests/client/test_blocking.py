@@ -135,7 +135,8 @@ def test_lock_reports_loss_on_session_expiry(zookeeper, client):
     with pytest.raises(RequestFailed) as ended, blocking.Lock(client, "/lock").held() as mine:  # noqa: PT012
         zookeeper.expire(client.session)
         end = time.monotonic() + SOON_S
-        while not mine.lost and time.monotonic() < end:
+        while not mine.lost:
+            assert time.monotonic() < end, "too slow"
             time.sleep(0.01)
         with pytest.raises(RequestFailed):
             mine.check()
@@ -235,6 +236,7 @@ def test_close_unblocks_waiting_threads(zookeeper):
     client.close()
     client.close()
     thread.join(SOON_S)
+    assert not thread.is_alive(), "too slow"
     assert ended == [Code.SESSIONEXPIRED]
     with pytest.raises(RequestFailed):
         client.get("/")

@@ -62,7 +62,7 @@ def other(zookeeper, client):
 def until(reached):
     end = time.monotonic() + SOON_S
     while not reached():
-        assert time.monotonic() < end, "too slow: this takes too long"
+        assert time.monotonic() < end, "too slow"
         time.sleep(0.005)
 
 
@@ -451,7 +451,9 @@ def test_queue_entry_goes_to_one_consumer(client):
             return None
 
     with ThreadPoolExecutor() as threads:
-        assert sorted(threads.map(attempt, range(3)), key=bool) == [None, None, b"one"]
+        entries = sorted(threads.map(attempt, range(3)), key=bool)
+    assert any(entries), "too slow: every consumer timed out"
+    assert entries == [None, None, b"one"]
 
 
 # Counters

@@ -267,10 +267,12 @@ def test_every_recipe_on_every_backend(fault, tmp_path):
                     outcome, path
                 )
             except AssertionError as error:
-                failures.append(f"{path}: {error}\n{scenario.events(cell=path)}")
+                error.add_note(f"{path}: {scenario.events(cell=path)}")
+                failures.append(error)
         scenario.tell("exit")
         assert [process.wait(WITHIN_S) for process in scenario.subjects] == [0] * len(BACKENDS)
-    assert not failures, "\n".join(failures)
+    if failures:
+        raise ExceptionGroup("cells of the matrix failed", failures)
 
 
 # One complete use of each recipe

@@ -1,5 +1,6 @@
 """Counters, queues, timed leases and work partitioning."""
 
+import time
 from functools import partial
 
 import anyio
@@ -123,8 +124,11 @@ def test_timed_lease_expires_after_duration(use):
         assert await ours.take("a", 100)
         assert not await theirs.take("b", 100)
         assert await theirs.holder() == "a"
+        began = time.time()
         assert await ours.take("a", 1)
-        assert not await theirs.take("b", 100)
+        is_taken_over = await theirs.take("b", 100)
+        assert not is_taken_over or time.time() - began < 1, "too slow: the lease has run out"
+        assert not is_taken_over
         await anyio.sleep(2)
         assert await ours.holder() is None
         assert await theirs.take("b", 100)

@@ -80,7 +80,7 @@ def test_session_expiry_deletes_ephemerals_and_fires_remote_watches(fresh: Ensem
         watcher.sync("/e")
         assert watcher.exists("/e", watch=lambda event: gone.set() if event.type == "DELETED" else None)
         time.sleep(1.5)
-        assert watcher.exists("/e"), "its pings keep it alive"
+        assert watcher.exists("/e"), "too slow: no ping arrived within the session timeout"
     killed_at = time.monotonic()
     assert gone.wait(10), "too slow"
     # Not before its timeout since the last ping, which comes every third of it.

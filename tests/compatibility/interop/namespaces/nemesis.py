@@ -159,7 +159,7 @@ class Nemesis:
                     said = f"{error!r} of peer {i}"
                     continue
                 return trio.current_time() - began
-        raise NotServing(f"not within {SERVE_WITHIN_S} s after the fault; the last look found {said}")
+        raise NotServing(f"too slow: not within {SERVE_WITHIN_S} s after the fault; the last look found {said}")
 
     # Whom and how long
 

@@ -243,7 +243,7 @@ async def _wait_serving(peers: AlikePeers) -> int:
         while not peers.one_leads(modes := await peers.modes()):
             await trio.sleep(0.2)
         return next(i for i, mode in modes.items() if mode == "leader")
-    raise NotServing(f"not within {SERVE_WITHIN_S:g} s; the peers are {modes}")
+    raise NotServing(f"too slow: not within {SERVE_WITHIN_S:g} s; the peers are {modes}")
 
 
 async def _written(network: Network, peer: int) -> set[str]:
