@@ -196,7 +196,7 @@ async def test_feed_shows_no_more_than_the_routes(tmp_path, words):
 @pytest.mark.completeness
 def test_every_feed_event_with_a_client_address_is_anonymized():
     of_servers = {"ClientsListening", "LearnersListening", "LinkUp", "LinkRefused", "LinkDenied"}
-    of_servers |= {"OwnNameIsLoopback", "PortBlocked"}
+    of_servers |= {"OwnNameIsLoopback", "PortBlocked", "TermFailed", "LeaderUnreachable", "SyncFailed"}
     kept = {
         kind.__name__
         for kind in EVENT_KINDS

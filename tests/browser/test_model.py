@@ -48,6 +48,22 @@ def test_healthy_ensemble_has_no_diagnosis(modules: Page) -> None:
     assert run(modules, MATTERS, MEMBERS, states, []) == [3, None, None, None]
 
 
+WITHDRAWN = """
+    const { blank, fold } = await import("/model/state.js");
+    const state = blank(3);
+    return given.map((event) => {
+        fold(state, { frame: "event", wall_ms: 0, fact: { event, round: 2, leader: 1 } });
+        return state.withdrawn;
+    });
+"""
+
+
+@pytest.mark.parametrize("end", ["round_started", "elected"])
+def test_peer_is_withdrawn_until_its_next_round_or_leader(modules: Page, end: str) -> None:
+    events = ["round_started", "candidacy_withdrawn", "vote_changed", end]
+    assert run(modules, WITHDRAWN, *events) == [False, True, True, False]
+
+
 AILMENTS = """
     const { degradationsOf } = await import("/model/diagnosis.js");
     const { blank, fold } = await import("/model/state.js");

@@ -205,6 +205,7 @@ ELECTION_EVENTS: Final = frozenset(
         kinds.StateChanged,
         kinds.PhaseChanged,
         kinds.RoundStarted,
+        kinds.CandidacyWithdrawn,
         kinds.VoteChanged,
         kinds.VoteHeard,
         kinds.Elected,

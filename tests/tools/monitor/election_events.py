@@ -1,6 +1,7 @@
 """Builders of election events, and the scenarios with which both explainers are tested."""
 
 from trioquorum.events import (
+    CandidacyWithdrawn,
     Committed,
     ConnectionsKept,
     Elected,
@@ -14,6 +15,7 @@ from trioquorum.events import (
     VoteHeard,
 )
 from trioquorum.tools.monitor.explaining import PeerEvent
+from trioquorum.zab.votes import NO_VOTE
 
 
 def looks(reason: str = "the leader is gone") -> Event:
@@ -94,9 +96,17 @@ SCENARIOS = {
     "late observer": STORY
     + at(
         (1100, 4, looks()),
-        (1101, 2, hears(4, -(1 << 63), outcome="ignored: not a voter")),
+        (1101, 2, hears(4, NO_VOTE, NO_VOTE, "ignored: not a voter", epoch=NO_VOTE)),
         (1102, 4, hears(1, 2, epoch=2)),
         (1110, 4, serves("observer")),
+    ),
+    "withdrawal": at(
+        (0, 3, looks("no quorum connected")),
+        (1, 3, begins(NO_VOTE)),
+        (1, 3, CandidacyWithdrawn(round=2)),
+        (2, 3, hears(1, 1, zxid=4)),
+        (3, 3, hears(2, 2)),
+        (3, 3, changes(2)),
     ),
     "later epoch": compared_with(1, 3, 2),
     "later zxid": compared_with(1, 8, 1),

@@ -37,6 +37,16 @@ def test_vote_comparison_is_explained(scenario, verdict):
     assert list(explain(election))[-1].partition("counted, ")[2] == verdict
 
 
+def test_withdrawal_is_named_and_its_history_is_compared():
+    (election,) = elections_of("withdrawal")
+    *_, begins, withdraws, worse, equal, changes = explain(election)
+    assert begins.endswith("votes for nobody yet")
+    assert "peer 3: has withdrawn, because it could not lead" in withdraws
+    assert worse.endswith("but no better: 0x5 is after 0x4")
+    assert equal.endswith("and better: there was no vote before")
+    assert changes.endswith("better vote, there was no vote before")
+
+
 def test_late_observer_has_no_vote_and_does_not_change_the_reason():
     (election,) = elections_of("late observer")
     assert "because the histories are equal and 2 is the higher id" in summary(election)

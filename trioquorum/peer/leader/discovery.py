@@ -21,6 +21,7 @@ from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
 from trioquorum.events import PhaseChanged
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.election.driver import ElectionDriver
+from trioquorum.peer.role_failures import BLOCKED_PORT_ADVICE
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.restores import clock_epoch
@@ -76,10 +77,10 @@ class LeaderDiscovery:
             # A designated leader was not elected: voters that do not come at once are electing another one.
             timeout_s = self._designated_limit_s
         began = trio.current_time()
+        address = context.members.addresses.my_quorum_address()
+        timed_out = RoleEnded(f"no quorum connected to {address} within {timeout_s:g} s; {BLOCKED_PORT_ADVICE}")
         with self._watching_electors():
-            await wait_or_raise(
-                self._epoch_decided, RoleEnded("timed out waiting for a quorum to agree on an epoch"), timeout_s
-            )
+            await wait_or_raise(self._epoch_decided, timed_out, timeout_s)
         self._quorum_connect_s = trio.current_time() - began
 
     def announce(self) -> None:

@@ -13,6 +13,7 @@ const ELECTION_EVENTS = new Set([
   "data_untrusted",
   "state_changed",
   "round_started",
+  "candidacy_withdrawn",
   "vote_changed",
   "vote_heard",
   "elected",

@@ -19,7 +19,7 @@ export const zxidParts = (value) => `epoch ${big(value) >> 32n}, transaction ${b
 export function blank(id) {
   return {
     id, alive: false, paused: false, crashed: false, role: "unknown", phase: "", serving: false, reason: "", since_ms: 0, paused_ms: 0,
-    leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null,
+    leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null, withdrawn: false,
     election: new Set(), quorum: new Set(), learners: new Map(), sessions: 0, watches: 0, znodes: 0,
     groups: [], parted_ms: 0, silent: false, received_ms: 0, runs: "", version: "",
     pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0, refusals: [],
@@ -93,6 +93,10 @@ const FOLDS = new Map(Object.entries({
   round_started(state, fact) {
     state.round = fact.round;
     state.vote = fact.leader;
+    state.withdrawn = false;
+  },
+  candidacy_withdrawn(state) {
+    state.withdrawn = true;
   },
   vote_changed(state, fact) {
     state.round = fact.round;
@@ -101,6 +105,7 @@ const FOLDS = new Map(Object.entries({
   elected(state, fact) {
     state.leader = fact.leader;
     state.round = fact.round;
+    state.withdrawn = false;
   },
   established(state, fact, wall_ms) {
     state.serving = true;
