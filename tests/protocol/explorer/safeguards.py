@@ -17,6 +17,7 @@ from trioquorum.zab import (
     reachability,
     standing,
 )
+from trioquorum.zab.candidacy import Candidacy
 from trioquorum.zab.election import Election
 from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.establishment import Step
@@ -344,6 +345,25 @@ def a_pending_voter_offers_its_history(patch):
 @safeguard("election-pending-everywhere", "which is not a candidate")
 def a_pending_voter_reports_no_quorum(patch):
     patch.setattr(Electorate, "is_candidate", lambda self: True)
+
+
+@safeguard("blocked-needed", "no leader is elected")
+def a_failed_winner_withdraws(patch):
+    patch.setattr(Candidacy, "take_withdrawal", lambda self, now: None)
+
+
+@safeguard("lost-disk-late-zookeeper", "without an acknowledged write")
+def a_winner_that_waited_for_data_does_not_withdraw(patch):
+    @wrap(patch, Candidacy, "record_failed_term")
+    def withdraw_anyway(real, self, term_s, other_voters, *, is_brief, voters_lost_data):
+        real(self, term_s, other_voters, is_brief=is_brief, voters_lost_data=False)
+
+
+@safeguard("withdrawn-rollback", "have a better history")
+def a_withdrawn_voter_compares_histories(patch):
+    @wrap(patch, Election, "_beats")
+    def accept_any_candidate(real, self, new, old):
+        return old.leader == NO_VOTE or real(self, new, old)
 
 
 @safeguard("election-lost-disk", "follows the deposed leader")

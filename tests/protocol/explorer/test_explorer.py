@@ -2,6 +2,7 @@
 
 import gc
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from tests.kit.samples import sample
 from tests.protocol.explorer.kit import needs_copyable_machines
 from tests.protocol.explorer.processes import Processes
 from tests.protocol.explorer.safeguards import SAFEGUARDS
-from tests.protocol.explorer.scenarios import COPY_IN_DISCOVERY, NIGHTLY_SCENARIOS, SCENARIOS
+from tests.protocol.explorer.scenarios import COPY_IN_DISCOVERY, LAST_COPY_BLOCKED, NIGHTLY_SCENARIOS, SCENARIOS
 from tests.protocol.explorer.scripts import Stage, script_of
 from tests.protocol.explorer.search import search
 from tests.protocol.scripts.runner import run_script, scripts
@@ -69,6 +70,13 @@ def test_the_search_finds_a_removed_safeguard(name, monkeypatch, tmp_path):
 )
 def test_copying_in_discovery_works_only_if_all_peers_do_it(name, violation):
     assert search(COPY_IN_DISCOVERY[name].model()).violation == violation
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bounds", LAST_COPY_BLOCKED.values(), ids=LAST_COPY_BLOCKED)
+def test_documented_loss_needs_a_blocked_last_copy(bounds):
+    assert search(bounds.model()).violation == "2 is established without an acknowledged write"
+    assert search(replace(bounds, blocked=()).model()).violation is None
 
 
 @pytest.mark.parametrize("path", scripts("explorer"), ids=lambda path: path.stem)
