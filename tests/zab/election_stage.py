@@ -4,7 +4,7 @@ import msgspec
 
 from tests.protocol.scripts.runner import Command
 from tests.zab.election_world import World, members
-from trioquorum.events import RoundStarted, VoteChanged, VoteHeard
+from trioquorum.events import CandidacyWithdrawn, RoundStarted, VoteChanged, VoteHeard
 from trioquorum.wire.election import Connectivity, Notification, PeerState
 from trioquorum.zab.election import Election
 from trioquorum.zab.quorum import QuorumConfig
@@ -85,8 +85,9 @@ class ElectionStage:
             self.world.answer_oracle(sid, lead=command.words[1] == "yes")
 
     def do_look(self, command: Command) -> None:
+        """Start an election: ``look 1,2``, or after a failed term ``look 3 withdrawn``."""
         for sid in numbers(command.words[0]):
-            self.world.look(sid)
+            self.world.look(sid, withdrawn="withdrawn" in command.words)
 
     def do_look_deaf(self, command: Command) -> None:
         """Start an election in strict mode, as a leader does after receiving nothing for too long: ``look-deaf 3``."""
@@ -265,6 +266,8 @@ class ElectionStage:
                 return f"{sid} knows configuration {version:x}"
             case Observe(RoundStarted() as event):
                 return f"round {event.round}"
+            case Observe(CandidacyWithdrawn()):
+                return "withdraws"
             case Observe(VoteHeard() as event):
                 return f"heard {event.sender} {event.state} {show(event.leader)}: {event.outcome}"
         raise AssertionError(effect)

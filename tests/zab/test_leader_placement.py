@@ -212,3 +212,19 @@ def test_stall_history_reports_recurring_and_longest_durations() -> None:
     assert (found.recurring(9), found.longest(9), found.longest(69), found.longest(70)) == (1.0, 3.0, 3.0, 0.0)
     found.clear()
     assert (found.recurring(9), found.longest(9)) == (0.0, 0.0)
+
+
+@pytest.mark.parametrize("trouble", Trouble)
+@pytest.mark.parametrize(
+    ("failed", "expected"), [((), 5), ((5,), 4), ((5, 4), 3), ((5, 4, 3, 2), 5), ((5, 5, 4, 4, 3, 3, 2), 2)]
+)
+def test_successor_has_the_fewest_failed_handovers(trouble, failed, expected):
+    followers = {sid: FollowerReport(sid, 0.0, True) for sid in (2, 3, 4, 5)}
+    assert decide(trouble, leader(failed_successors=failed, **TROUBLED[trouble]), followers) == expected
+
+
+@pytest.mark.parametrize("trouble", Trouble)
+def test_only_a_hung_log_justifies_a_successor_that_failed_twice(trouble):
+    followers = {sid: FollowerReport(sid, 0.0, True) for sid in (2, 3, 4, 5)}
+    verdict = decide(trouble, leader(failed_successors=(2, 3, 4, 5) * 2, **TROUBLED[trouble]), followers)
+    assert verdict == (5 if trouble is Trouble.HUNG_LOG else Verdict.STAY)

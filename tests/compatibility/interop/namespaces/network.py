@@ -152,6 +152,11 @@ class Network:
             self.cut(name, ())
             self._cuts.discard(name)
 
+    def block_ports(self, node: int, ports: Collection[int]) -> None:
+        """Drop all packets to these TCP ports of ``node``, instead of the ports of an earlier call."""
+        rules = "".join(f"tcp dport {port} drop; " for port in ports)
+        self._load(node, "ports", f"chain input {{ type filter hook input priority 0; {rules}}}")
+
     def isolate(self, client: int) -> None:
         """Drop all packets to and from ``client`` until ``rejoin``, independently of any cuts."""
         self._isolated.add(client)
