@@ -216,7 +216,9 @@ def set_up_production(reader):
     reader.run("peers.conf", *reader.servers)
     reader.wait_until_ready()
     reader.replay("trioquorum status")
-    reader.replay("/metrics")
+    (drill,) = reader.run("trioquorum handover")
+    assert "warning" not in drill
+    assert reader.leader() == 3
     reader.run("trioquorum-backup.timer")
     first.run("test -s /var/lib/zookeeper-backups/*/backup.json")
 
