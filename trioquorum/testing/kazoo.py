@@ -12,7 +12,8 @@ import tempfile
 import unittest
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
 
@@ -304,12 +305,11 @@ class KazooTestHarness(unittest.TestCase):
 
     def teardown_zookeeper(self) -> None:
         """Stop and close every client, and then run ``cluster.check``."""
-        self.client = None
         with ExitStack() as steps:  # Runs all callbacks, last to first, even if one raises.
-            while self._clients:
-                client = self._clients.pop()
+            for client in self._clients:
                 steps.callback(self._call_and_log_failure, client.close)
                 steps.callback(self._call_and_log_failure, client.stop)
+        self.client, self._clients = None, []
         self.cluster.check()
 
     def _call_and_log_failure(self, step: Callable[[], object]) -> None:
@@ -330,36 +330,33 @@ class KazooTestHarness(unittest.TestCase):
 
     def lose_connection(self, event_factory: Callable[[], _Event]) -> None:
         """Break the connection of ``client``, and wait until it has reconnected."""
-        self._inject_fault(_CONNECTION_DROP, KazooState.SUSPENDED, event_factory)
+        expect = partial(self._expect_state, event_factory)
+        with expect(KazooState.CONNECTED, RECONNECT_S), expect(KazooState.SUSPENDED, DETECTION_TIMEOUT_S):
+            self.client._call(_CONNECTION_DROP, self.client.handler.async_result())
         self.client.retry(self.client.sync, "/")
 
     def expire_session(self, event_factory: Callable[[], _Event]) -> None:
         """Expire the session of ``client``, on the servers too, and wait until it has a new one."""
         session, _ = self.client.client_id
-        # The client goes first, because a server would close the connection, which kazoo reports as SUSPENDED.
-        self._inject_fault(_SESSION_EXPIRED, KazooState.LOST, event_factory)
-        with suppress(ValueError):  # The session was local to one server, or has timed out meanwhile.
-            self.cluster.expire(session)
+        with self._expect_state(event_factory, KazooState.CONNECTED, RECONNECT_S):
+            # The client goes first, because a server would close the connection, which kazoo reports as SUSPENDED.
+            with self._expect_state(event_factory, KazooState.LOST, DETECTION_TIMEOUT_S):
+                self.client._call(_SESSION_EXPIRED, self.client.handler.async_result())
+            with suppress(ValueError):  # The session was local to one server, or has timed out meanwhile.
+                self.cluster.expire(session)
         self.client.retry(self.client.sync, "/")
 
-    def _inject_fault(self, fault: object, effect: str, event_factory: Callable[[], _Event]) -> None:
-        """Queue one of kazoo's fault markers, and require the state ``effect`` and then CONNECTED."""
-        timeouts_s = {effect: DETECTION_TIMEOUT_S, KazooState.CONNECTED: RECONNECT_S}
-        reached = {state: event_factory() for state in timeouts_s}
-        expected = list(reached)
-
-        def advance(state: str) -> None:
-            if expected[:1] == [state]:
-                reached[expected.pop(0)].set()
-
-        self.client.add_listener(advance)
+    @contextmanager
+    def _expect_state(self, event_factory: Callable[[], _Event], state: str, timeout_s: float) -> Iterator[None]:
+        """Fail the test unless ``client`` enters ``state`` during the block, or within ``timeout_s`` after it."""
+        reached = event_factory()
+        self.client.add_listener(listener := lambda new: new == state and reached.set())
         try:
-            self.client._call(fault, self.client.handler.async_result())
-            for state, event in reached.items():
-                event.wait(timeouts_s[state])
-                self.assertTrue(event.is_set(), f"the client was not {state} within {timeouts_s[state]:g} seconds")
+            yield
+            reached.wait(timeout_s)
         finally:
-            self.client.remove_listener(advance)
+            self.client.remove_listener(listener)
+        self.assertTrue(reached.is_set(), f"the client was not {state} within {timeout_s:g} seconds")
 
 
 class KazooTestCase(KazooTestHarness):
