@@ -51,6 +51,17 @@ def test_malformed_rules_are_refused(rules):
         NameRules(rules)
 
 
+@pytest.mark.parametrize("text", ["$", "$x", "${name}", "$2"])
+def test_replacement_with_invalid_reference_is_refused(text):
+    with pytest.raises(ConfigError, match="kerberos_name_rules is malformed"):
+        NameRules(f"RULE:[1:$1]s/(a)/{text}/")
+
+
+@pytest.mark.parametrize(("text", "name"), [("$1$0", "aa"), (r"\$1", "$1"), (r"\n\\", "n\\"), ("x\\", "x\\")])
+def test_replacement_escapes(text, name):
+    assert NameRules(f"RULE:[1:$1]s/(a)/{text}/").short_name("a@R", "R") == name
+
+
 @pytest.mark.parametrize("strip", ["", "host", "realm", "host realm"])
 @pytest.mark.parametrize("rules", ["DEFAULT", "RULE:[3:$1]"])
 @pytest.mark.parametrize("principal", ["admin/a/b@ONE.TEST", "admin//@ONE.TEST", "admin/a/b@TWO.TEST"])

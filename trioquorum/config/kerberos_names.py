@@ -62,8 +62,12 @@ class NameRules:
     def _parse_substitution(self) -> Callable[[str], str]:
         if not (found := self._take("s/([^/]*)/([^/]*)/(g?)")):
             return str
-        # Translate $1 and backslash escapes into the syntax of re.sub.
-        text = re.sub(r"\$(\d+)|\\(.?)", lambda it: rf"\g<{it[1]}>" if it[1] else it[2].replace("\\", r"\\"), found[2])
+        text = re.sub(r"\$(\d*)|\\(.?)", _translate_escape, found[2])
         rewrite = partial(re.compile(found[1]).sub, text, count=0 if found[3] else 1)
         rewrite("")  # Raises now if the text refers to a missing group.
         return rewrite
+
+
+def _translate_escape(found: re.Match[str]) -> str:
+    """Translate ``$1`` or a backslash escape into the syntax of ``re.sub``, which refuses a missing group number."""
+    return rf"\g<{found[1]}>" if found[2] is None else (found[2] or "\\").replace("\\", r"\\")
