@@ -18,6 +18,7 @@ import yaml
 
 from tests.kit.samples import sample
 from tests.tools.backup.directories import lay_out
+from trioquorum.config.zookeeper import java_options
 from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
@@ -216,9 +217,16 @@ FOREIGN_AND_OFFICIAL = [
     ({"ZOOKEEPER_SERVERS": ";".join(HOSTS)}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
     ({"ZOOKEEPER_SERVER_1": HOSTS[0], "ZOOKEEPER_SERVER_2": HOSTS[1]}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
     *(({"ZOO_ENABLE_AUTH": value}, {"JVMFLAGS": JAAS}) for value in ("yes", "True", "1")),
-    ({"ZOO_SERVER_USERS": "kafka"}, {"SERVER_JVMFLAGS": JAAS}),
-    ({"ZOO_ENABLE_QUORUM_AUTH": "yes", "JVMFLAGS": JAAS}, {"ZOO_CFG_EXTRA": "quorum.auth.enableSasl=true"}),
-    ({"KAFKA_OPTS": JAAS, "ZOOKEEPER_CLIENT_PORT": 2181}, {"JVMFLAGS": JAAS}),
+    *(({"ZOO_SERVER_USERS": "kafka"}, {name: JAAS}) for name in java_options.VARIABLES),
+    ({"ZOO_ENABLE_AUTH_FILE": "/run/secrets/auth"}, {"JVMFLAGS": JAAS}),
+    ({"ZOO_SERVERS_FILE": "/run/secrets/servers"}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
+    (
+        {"ZOO_ENABLE_QUORUM_AUTH": "yes", "JVMFLAGS": "-Dzookeeper.quorum.auth.enableSasl=true"},
+        {"ZOO_CFG_EXTRA": "quorum.auth.learnerRequireSasl=true quorum.auth.serverRequireSasl=true"},
+    ),
+    ({"ZOOKEEPER_QUORUM_AUTH_SERVER_REQUIRE_SASL": "true"}, {"ZOO_CFG_EXTRA": "quorum.auth.serverRequireSasl=true"}),
+    ({"ZOOKEEPER_SECURE_CLIENT_PORT": 2182}, {"ZOO_CFG_EXTRA": "secureClientPort=2182"}),
+    ({"ZOO_TLS_QUORUM_ENABLE": "true"}, {"ZOO_CFG_EXTRA": "sslQuorum=true"}),
 ]
 
 
@@ -248,7 +256,7 @@ def test_entrypoint_refuses_another_images_variables_unless_they_are_replaced(tm
         {"ZOOKEEPER_SERVERS": "zoo1:2181,zoo2:2181"},
         {"ZOO_SERVERS": HOSTS[0], "ZOOKEEPER_SERVER_1": HOSTS[0]},
         {"ZOO_ENABLE_AUTH": "no", "ZOO_SERVER_USERS": "kafka", "ZOO_ENABLE_QUORUM_AUTH": "false"},
-        {"KAFKA_OPTS": JAAS},
+        {"KAFKA_OPTS": JAAS, "ZOOKEEPER_CLIENT_PORT": 2181},
     ],
 )
 def test_entrypoint_accepts_another_images_variables_if_they_change_nothing(tmp_path, variables):
