@@ -90,8 +90,13 @@ async def test_snap_sync_then_proposals(autojump_clock: MockClock, flush_latency
         await raw.send(P.NEWLEADER, zx("6.0"))
         await raw.take(P.ACK, zx("6.0"))
         assert await read_disk() == ((6, 6), made(*copied))
+        assert "snapshot.4" in peer.disk.files
+        copied.append(proposed.pop(0))  # This one is committed before the follower may serve.
+        await propose(raw, "6.1")
+        await commit(raw, "6.1")
         await raw.send(P.UPTODATE, -1)
         await raw.take(P.ACK, zx("6.0"))
+        await raw.take(P.ACK, zx("6.1"))
         for count, zxid in enumerate(proposed, 1):
             await propose(raw, zxid)
             await raw.take(P.ACK, zx(zxid))
