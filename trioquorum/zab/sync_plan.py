@@ -143,19 +143,20 @@ def _plan_catch_up(peer_zxid: int, view: SyncView, records: Sequence[Record]) ->
         return plan_snapshot(view, SnapshotReason.LOG_UNAVAILABLE)
     shared_zxid, _ = records[split - 1]
     # The disk may hold uncommitted proposals, so everything after ``start`` comes from memory.
-    missing = list(records[split : _index_after(records, start)])
-    reached_zxid = missing[-1][0] if missing else peer_zxid
-    has_gap = reached_zxid < start
-    if not has_gap:
-        missing += view.committed[_index_after(view.committed, reached_zxid) :]
-
-    if shared_zxid == peer_zxid or (missing and _is_epoch_start(peer_zxid)):
-        plan = SyncPlan(mode="DIFF", zxid=end, current=end, proposals=missing)
-    elif missing and zxid_epoch(missing[0][0]) == zxid_epoch(peer_zxid):
-        plan = SyncPlan(mode="TRUNC", zxid=shared_zxid, current=end, proposals=missing)
-    else:  # The learner's log need not contain ``shared_zxid``, so a truncation could leave it incomplete.
+    stop = _index_after(records, start)
+    reached_zxid, _ = records[stop - 1]
+    if reached_zxid < peer_zxid < start:  # The learner is between the disk and memory.
         return plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
-    return plan_snapshot(view, SnapshotReason.GAP) if has_gap else plan
+    is_prefix = shared_zxid == peer_zxid or _is_epoch_start(peer_zxid)
+    if not is_prefix and zxid_epoch(records[split][0]) != zxid_epoch(peer_zxid):
+        # The learner's log need not contain ``shared_zxid``, so a truncation could leave it incomplete.
+        return plan_snapshot(view, SnapshotReason.UNKNOWN_ZXID)
+    if reached_zxid != start:
+        return plan_snapshot(view, SnapshotReason.GAP)
+    missing = [*records[split:stop], *view.committed[_index_after(view.committed, max(start, peer_zxid)) :]]
+    if is_prefix:
+        return SyncPlan(mode="DIFF", zxid=end, current=end, proposals=missing)
+    return SyncPlan(mode="TRUNC", zxid=shared_zxid, current=end, proposals=missing)
 
 
 class SyncThrottle:
