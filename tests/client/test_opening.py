@@ -229,7 +229,8 @@ def test_errors_include_path_and_reason(run, zookeeper):
                 await anyio.sleep(0.01)
             with pytest.raises(ConnectionLoss, match=f"CONNECTIONLOSS: /app/a: .*{zookeeper.hosts}"):
                 await client.exists("/a")
-            assert "ConnectionRefusedError" in client.failure
+            while "ConnectionRefusedError" not in client.failure:  # The next dial may not have happened yet.
+                await anyio.sleep(0.01)
 
     run(main)
 

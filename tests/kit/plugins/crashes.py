@@ -25,7 +25,7 @@ class _ServerProcess:
     def __init__(self, process, words, output):
         self.process = process
         self._words = words
-        self._log = Path(str(getattr(output, "name", ""))).absolute()
+        self._log = Path(str(getattr(output, "name", "")))
         self._log_offset = self._log.stat().st_size if self._log.is_file() else 0
 
     def describe_crash(self):
