@@ -31,12 +31,15 @@ class Authority:
         self.file = folder / f"{name}.pem"
         self._ca.cert_pem.write_to_path(str(self.file))
 
-    def issue(self, file: str, *names: str, common_name: str | None = None, ends: int | None = None) -> Path:
-        """A file with a key and its certificate, for these host names and addresses, until the Unix time ``ends``."""
+    def issue(
+        self, file: str, *names: str, common_name: str | None = None, begins: int | None = None, ends: int | None = None
+    ) -> Path:
+        """Return a file with a key and its certificate for these hosts. ``begins`` and ``ends`` are Unix times."""
         path = self._folder / file
+        not_before = None if begins is None else dt.datetime.fromtimestamp(begins, dt.UTC)
         not_after = None if ends is None else dt.datetime.fromtimestamp(ends, dt.UTC)
         names = names or (SERVER_NAME, "127.0.0.1")
-        issued = self._ca.issue_cert(*names, common_name=common_name, not_after=not_after)
+        issued = self._ca.issue_cert(*names, common_name=common_name, not_before=not_before, not_after=not_after)
         issued.private_key_and_cert_chain_pem.write_to_path(str(path))
         return path
 

@@ -132,7 +132,7 @@ def test_renew_short_lived_certificates_automatically(deployment, tmp_path):
     login, _ = turn_on_tls(deployment, ca)
     deployment.start(login)
     expires = int(time.time()) + SHORT_LIFETIME_S
-    old, new = ca.issue("old.pem", ends=expires), ca.issue("new.pem", ends=expires + 24 * 3600)
+    old, new = ca.issue("old.pem", ends=expires), ca.issue("new.pem", begins=int(time.time()), ends=expires + 24 * 3600)
     for certificate in (old, new):
         for i in IDS:
             install(deployment.homes[i] / "server.pem", certificate)
