@@ -215,7 +215,7 @@ def set_up_production(reader):
         first.copy_to(machine, "/etc/trioquorum")
     reader.run("peers.conf", *reader.servers)
     reader.wait_until_ready()
-    reader.replay("trioquorum status")
+    reader.replay("$ trioquorum status")
     (drill,) = reader.run("trioquorum handover")
     assert "warning" not in drill
     assert reader.leader() == 3
