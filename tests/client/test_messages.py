@@ -63,4 +63,4 @@ def test_commands_accept_a_trailing_comma_and_name_a_space(command, server):
         return CliRunner().invoke(cli.app, [*command.split(), "--ensemble", hosts])
 
     assert run(f"{server.hosts},").exit_code == 0
-    assert "contains a space" in " ".join(run(f"{server.hosts} {server.hosts}").stderr.split())
+    assert "with commas, not spaces" in " ".join(run(f"{server.hosts} {server.hosts}").stderr.split())

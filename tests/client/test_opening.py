@@ -128,9 +128,9 @@ def test_trailing_comma_is_accepted(hosts):
     assert (servers, chroot.path) == ([("a", 1), ("b", 2181)], "/app" if "/" in hosts else "")
 
 
-@pytest.mark.parametrize("hosts", ["a b", "a:1 b:2", "a b:2/app", "a,b\tc", "[::1]:1 [::1]:2"])
+@pytest.mark.parametrize("hosts", ["a b", "a:1 b:2", "a b:2/app", "a\tb,", "[::1]:1 [::1]:2"])
 def test_space_between_servers_is_named_as_the_cause(hosts):
-    with pytest.raises(ConfigError, match="contains a space; separate servers with commas"):
+    with pytest.raises(ConfigError, match="with commas, not spaces"):
         split_hosts(hosts)
 
 

@@ -163,8 +163,6 @@ def parse_hosts(hosts: str) -> list[tuple[str, int]]:
     Raises:
         ConfigError: an address is invalid.
     """
-    if "," not in hosts and len(hosts.split()) > 1:
-        raise ConfigError(f"{hosts!r} is not a server address; separate several addresses with commas, not spaces")
     servers = []
     for server in split_addresses(hosts):
         host, colon, port = server.rpartition(":")
@@ -181,12 +179,11 @@ def split_addresses(hosts: str) -> list[str]:
     """Split a list of addresses at its commas. A trailing comma, and spaces around an address, are ignored.
 
     Raises:
-        ConfigError: an address contains a space.
+        ConfigError: every address contains a space. A list with a usable address is accepted, as it can connect.
     """
     addresses = [each.strip() for each in _strip_trailing_comma(hosts).split(",")]
-    for address in addresses:
-        if len(address.split()) > 1:
-            raise ConfigError(f"the address {address!r} contains a space; separate servers with commas, like zk1,zk2")
+    if all(len(each.split()) > 1 for each in addresses):
+        raise ConfigError(f"{hosts!r} is not a server address; separate several addresses with commas, not spaces")
     return addresses
 
 
