@@ -25,7 +25,7 @@ class NameRules:
             try:
                 self._rules.append(self._parse_rule())
             except (ValueError, IndexError, re.error) as error:
-                raise ConfigError(f"kerberos_name_rules is malformed at {rest!r}: {error}") from None
+                raise ConfigError(f"auth.kerberos_name_rules is malformed at {rest!r}: {error}") from None
 
     def short_name(self, principal: str, default_realm: str) -> str | None:
         """Return the name from the first rule that applies, or None if none does or the name contains / or @."""
