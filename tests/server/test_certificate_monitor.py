@@ -439,10 +439,10 @@ async def test_doubtful_list_is_a_warning_until_it_is_removed(tmp_path, table, w
 
 
 @pytest.mark.parametrize("enforcing", TABLES)
-async def test_lists_in_a_shared_file_may_be_meant_for_one_table(tmp_path, enforcing):
+async def test_lists_in_a_shared_file_warn_unless_both_tables_enforce_them(tmp_path, enforcing):
     files = write_files(tmp_path, [OWN], [ROOT, crl(ROOT)])
     server = await start(**{name: table(**files, crl=name == enforcing) for name, table in TABLES.items()})
-    await server.assert_quiet()
+    server.assert_warns("its revocation lists are ignored")
 
 
 @pytest.mark.parametrize("string_type", ["PrintableString", "T61String", "IA5String", "BMPString"])
