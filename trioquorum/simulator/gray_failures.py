@@ -181,6 +181,8 @@ class ProgressMonitor:
     def _find_hub(self, now: float) -> int | None:
         """Return a healthy voter that reaches a healthy quorum; None if there is none or other faults obscure it."""
         nemesis = self._nemesis
+        if nemesis.links.active:
+            return None  # A blocked port has a longer bound (failover.md), which ``faults.links`` checks.
         lingers = any(now < nemesis.ended_at.get(kind, -LINGER_S) + LINGER_S for kind in LINGERING_FAULTS)
         if lingers or nemesis.damaged or any(fault.kind not in PLAIN_FAULTS for fault in nemesis.lasting):
             return None
@@ -250,7 +252,7 @@ async def check(nemesis: Nemesis) -> None:
     async with trio.open_nursery() as nursery:
         with gray_failure(nemesis, failure):
             for peer in sorted(members.voters):
-                nursery.start_soon(_write, nemesis, peer, answered, tick_s)
+                nursery.start_soon(write_repeatedly, nemesis, peer, answered, tick_s)
             await trio.sleep(2 * within_s)
         pause_s, since = max((b - a, a) for a, b in pairwise([*answered, trio.current_time()]))
         nursery.cancel_scope.cancel(reason="the gray failure is over")
@@ -268,7 +270,7 @@ async def _leave_behind(nemesis: Nemesis, peer: int, leader: int, lasts_s: float
     others = [it for it in nemesis.ensemble.running() if it != peer]
     cuts = tuple(pair for other in others for pair in ((peer, other), (other, peer)))
     with gray_failure(nemesis, GrayFailure(leader, cuts, (), ())), trio.move_on_after(lasts_s):
-        await _write(nemesis, min(set(others) - {leader}), [], lasts_s / 4)
+        await write_repeatedly(nemesis, min(set(others) - {leader}), [], lasts_s / 4)
 
 
 HARMLESS_FAULTS: Final = frozenset(("crash", "crash_all", "crash_at", "stop", "clock_jump", "slow_reader", *CLIENTS))
@@ -301,7 +303,7 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     within_s, began = HANDOVER_S + HANDOVER_TICKS * tick_s, trio.current_time()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slowdown, nemesis, leader, slow_s)
-        nursery.start_soon(_write, nemesis, min(others), [], tick_s / 2)
+        nursery.start_soon(write_repeatedly, nemesis, min(others), [], tick_s / 2)
         with suppress(trio.TooSlowError):
             await ensemble.wait_until(lambda: ensemble.leader() in others, within_s)
         successor = ensemble.leader()
@@ -338,7 +340,9 @@ async def _pause_repeatedly(nemesis: Nemesis, peer: int, slow_s: float) -> None:
         await trio.sleep(2 * slow_s)
 
 
-async def _write(nemesis: Nemesis, peer: int, answered: list[float], pause_s: float) -> None:
+async def write_repeatedly(
+    nemesis: Nemesis, peer: int, answered: list[float], pause_s: float, data: bytes = b"half sick"
+) -> None:
     """Write through ``peer`` in a loop, with a new session for each term, and record the time of each reply."""
     ensemble, server = nemesis.ensemble, nemesis.ensemble.peers[peer]
 
@@ -346,7 +350,7 @@ async def _write(nemesis: Nemesis, peer: int, answered: list[float], pause_s: fl
         try:
             async with ensemble.client(peer) as client:
                 while True:
-                    await client.set("/", b"half sick")
+                    await client.set("/", data)
                     answered.append(trio.current_time())
                     await trio.sleep(pause_s)
         except* TrioquorumError:

@@ -214,7 +214,7 @@ class MixedTransport:
         listener = await self._inner.listen(_in_memory(address), frame_bytes_max=frame_bytes_max)
         if address.port == CLIENT_PORT:
             return listener
-        return _MixedListener(
+        return WrappingListener(
             listener, lambda link: self._wrap_link(link, address.port, frame_bytes_max, dialled=False)
         )
 
@@ -233,19 +233,24 @@ class MixedTransport:
         return Stream(link, frame_bytes_max, self._rng, java=java, dialled=dialled, greets=greets, dialect=dialect)
 
 
-class _MixedListener:
-    def __init__(self, inner: Listener, of_kind: Callable[[Link], Link]) -> None:
+class WrappingListener:
+    """A listener that passes each accepted link through ``wrap_link``."""
+
+    def __init__(self, inner: Listener, wrap_link: Callable[[Link], Link]) -> None:
         self._inner = inner
-        self._wrap_link = of_kind
+        self._wrap_link = wrap_link
 
     @property
     def address(self) -> Address:
+        """The bound address."""
         return self._inner.address
 
     async def accept(self) -> Link:
+        """Accept and wrap the next link."""
         return self._wrap_link(await self._inner.accept())
 
     async def aclose(self) -> None:
+        """Release the address."""
         await self._inner.aclose()
 
 

@@ -11,6 +11,7 @@ import trio
 from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import DamageFound, Event
 from trioquorum.invariants import invariant
+from trioquorum.simulator.faulty_links import LinkFaults
 from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.plan import CLIENTS, Fault, Plan
 from trioquorum.storage.memory_disk import FREE_BYTES
@@ -77,6 +78,7 @@ class Nemesis:
         self.new_disk = new_disk
         self._injectors = faults
         self.network = network
+        self.links = LinkFaults()
         self.rng = random.Random(f"nemesis/{plan.seed}")
         self._power_cut_rng = random.Random(f"powers/{plan.seed}")
         self.ensemble: MemoryEnsemble

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from trioquorum.simulator.faults import connections, disks, lists, network, processes
+from trioquorum.simulator.faults import connections, disks, links, lists, network, processes
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
 
@@ -26,6 +26,10 @@ INJECTORS: Final[Mapping[str, Callable[[Nemesis, Fault], Awaitable[None]]]] = Ma
         "far_clients": network.far_clients,
         "cut_client": network.cut_client,
         "torn_events": network.torn_events,
+        "blocked_port": links.blocked_port,
+        "mtu_black_hole": links.mtu_black_hole,
+        "changed_byte": links.changed_byte,
+        "failed_winner": links.failed_winner,
         "slow_disk": disks.slow_disk,
         "hung_disk": disks.hung_disk,
         "failed_flush": disks.failed_flush,

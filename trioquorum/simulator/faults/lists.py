@@ -105,7 +105,7 @@ async def empty_disk(nemesis: Nemesis, fault: Fault) -> None:
     if (needed and nemesis.plan.reconfigures) or any(config.contains_quorum({peer}) for config in known):
         return  # The guarantee excludes changes of the members, and a voter that is a quorum by itself.
     nemesis.damaged.add(peer)
-    await _replace_disk(nemesis, peer)
+    await replace_disk(nemesis, peer)
     if needed and not nemesis.plan.settings.get("trust_empty_data", True):
         nemesis.disk(peer).files[INITIALIZE_MARKER] = (
             bytearray()
@@ -136,7 +136,7 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
     peer = rng.choice(sorted(members.voters - {leader}))
     nemesis.tell("empty_disk", f"peer {peer}, and then leader {leader} dies")
     try:
-        await _replace_disk(nemesis, peer)
+        await replace_disk(nemesis, peer)
         await ensemble.start(peer)
         leader = await ensemble.wait_serving()
         await ensemble.crash(leader)
@@ -147,7 +147,7 @@ async def check_replaced_machine_votes(nemesis: Nemesis) -> None:
         raise InvariantViolation(f"a replaced machine rejoins and votes: peer={peer} {error}") from None
 
 
-async def _replace_disk(nemesis: Nemesis, peer: int) -> None:
+async def replace_disk(nemesis: Nemesis, peer: int) -> None:
     """Cut a peer's power, and give it an empty disk."""
     nemesis.power_off(peer)
     await nemesis.ensemble.wait_down(peer)

@@ -98,7 +98,7 @@ async def far_peer(nemesis: Nemesis, fault: Fault) -> None:
     peer, delay_s = nemesis.peer(fault.a), 0.05 + fault.size
     pairs = [(nemesis.node(peer), nemesis.node(other)) for other in nemesis.ensemble.peers if other != peer]
     nemesis.begin(fault, f"peer {peer}: {delay_s:.3f} s")
-    with _extend_detection_time(nemesis, 2 * delay_s + heartbeat_timeout_s(nemesis.plan)):
+    with extend_detection_time(nemesis, 2 * delay_s + heartbeat_timeout_s(nemesis.plan)):
         for pair in pairs:
             nemesis.network.delay(*pair, delay_s)
         await nemesis.last(fault)
@@ -208,7 +208,7 @@ SPLIT_EVENTS_SHARE: Final = 0.3
 
 
 @contextmanager
-def _extend_detection_time(nemesis: Nemesis, lasts_s: float) -> Iterator[None]:
+def extend_detection_time(nemesis: Nemesis, lasts_s: float) -> Iterator[None]:
     """Record that the effects of this block last ``lasts_s`` beyond its end, even if it is cancelled."""
     try:
         yield
@@ -221,7 +221,7 @@ async def far_clients(nemesis: Nemesis, fault: Fault) -> None:
     one_way_s = FAR_DELAY_S_MAX * fault.b
     pairs = list(product(nemesis.client_nodes, map(nemesis.node, nemesis.ensemble.peers)))
     nemesis.begin(fault, f"to all clients it takes {one_way_s:.3f} s")
-    with _extend_detection_time(nemesis, 2 * one_way_s):
+    with extend_detection_time(nemesis, 2 * one_way_s):
         for pair in pairs:
             nemesis.network.delay(*pair, one_way_s)
         await nemesis.last(fault)
@@ -236,7 +236,7 @@ async def cut_client(nemesis: Nemesis, fault: Fault) -> None:
     client = chosen(nemesis.client_nodes, fault.a)
     peers = list(map(nemesis.node, nemesis.ensemble.peers))
     nemesis.begin(fault, client)
-    with _extend_detection_time(nemesis, RECONNECT_S):
+    with extend_detection_time(nemesis, RECONNECT_S):
         for peer in peers:
             nemesis.network.cut(client, peer)
         await nemesis.last(fault)

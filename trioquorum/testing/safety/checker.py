@@ -338,6 +338,10 @@ class ProtocolRules:
             self._links[peer, event.peer, event.kind] -= 1
             self._lost.append((trio.current_time(), peer, event))
 
+    def excuse(self, errors: set[tuple[int, str]]) -> None:
+        """Forget the protocol errors that injected faults have caused, each given by its peer and its message."""
+        self._peer_errors = [it for it in self._peer_errors if it not in errors]
+
     def check(self, *, oracle: bool = False, forced: bool = False) -> None:
         """Check the recorded events once the ensemble is quiescent.
 
