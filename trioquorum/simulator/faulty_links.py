@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
-from trioquorum.events import Event, StateChanged
+from trioquorum.events import CandidacyWithdrawn, Elected, Event
 from trioquorum.simulator.java_peers import ELECTION_PORTS, WrappingListener
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.transport import Address, Link, Listener, NowaitLink, Transport, Transports
@@ -63,23 +63,22 @@ class LinkFaults:
 
     @contextmanager
     def fail_next_winner(self, ensemble: MemoryEnsemble) -> Iterator[None]:
-        """Drop the connections to the next peer that begins to lead, until its term or this block ends."""
-        winner: list[int] = []
-        has_failed = False
+        """Drop the connections to the winner of each election, until one of them withdraws or this block ends."""
+        winners: set[int] = set()
+        has_withdrawn = False
 
         def on_event(peer: int, event: Event) -> None:
-            nonlocal has_failed
-            if isinstance(event, StateChanged) and not has_failed:
-                if peer in winner:
-                    winner.clear()
-                    has_failed = True
-                    self.wake()
-                elif event.new == "leading" and not winner:
-                    winner.append(peer)
+            nonlocal has_withdrawn
+            if isinstance(event, CandidacyWithdrawn) and peer in winners:
+                has_withdrawn = True
+                winners.clear()
+                self.wake()
+            elif isinstance(event, Elected) and not (has_withdrawn or ensemble.peers[event.leader].established):
+                winners.add(event.leader)  # A voter may dial before the winner knows the result.
 
         unsubscribe = ensemble.subscribe(on_event)
         try:
-            with self.apply(BlockedPort(Response.DROP, tuple(ensemble.peers), winner)):
+            with self.apply(BlockedPort(Response.DROP, tuple(ensemble.peers), winners)):
                 yield
         finally:
             unsubscribe()
