@@ -30,7 +30,7 @@ def between_peers(
             await inject(nemesis, fault, *map(nemesis.node, pair))
         elif nemesis.client_nodes:
             server, client = nemesis.node(nemesis.peer(fault.a)), chosen(nemesis.client_nodes, fault.b)
-            with _extend_detection_time(nemesis, CLIENT_TIMEOUT_S if fault.kind == "dead_links" else RECONNECT_S):
+            with extend_detection_time(nemesis, CLIENT_TIMEOUT_S if fault.kind == "dead_links" else RECONNECT_S):
                 await inject(nemesis, fault, server, client)
 
     inject_between_peers.__doc__ = inject.__doc__  # The summary of a simulation prints it.
