@@ -14,9 +14,9 @@ from trioquorum.zab.votes import NO_VOTE
 TERM_S = 10
 
 
-def fail(candidacy, times=1, other_voters=2, is_brief=False, voters_lost_data=False):
+def fail(candidacy, times=1, other_voters=2, is_brief=False, waited_for_disks=False):
     for _ in range(times):
-        candidacy.record_failed_term(TERM_S, other_voters, is_brief=is_brief, voters_lost_data=voters_lost_data)
+        candidacy.record_failed_term(TERM_S, other_voters, is_brief=is_brief, waited_for_disks=waited_for_disks)
     return candidacy
 
 
@@ -43,7 +43,7 @@ def test_brief_failure_neither_begins_nor_ends_a_withdrawal():
 @pytest.mark.parametrize(("earlier_failures", "is_brief"), list(product([0, 1], [False, True])))
 def test_winner_that_waited_for_lost_data_does_not_withdraw(earlier_failures, is_brief):
     candidacy = fail(Candidacy(), earlier_failures)
-    assert count_withdrawals(fail(candidacy, is_brief=is_brief, voters_lost_data=True)) == 0
+    assert count_withdrawals(fail(candidacy, is_brief=is_brief, waited_for_disks=True)) == 0
 
 
 def test_reset_forgets_all_failures():

@@ -98,3 +98,9 @@ def test_handover_waits_for_a_write_that_has_a_zxid_but_is_not_proposed_yet():
 def test_synchronized_follower_succeeds_at_once_in_an_epoch_without_proposals():
     """Such a follower reports the last transaction of an earlier epoch, which is below the leader's zxid."""
     assert plan_handover(Leader(1, THREE, epoch=2), {2: "1.7"}).complete(2, zx("2.0"))
+
+
+def test_failed_successor_ranks_just_above_an_avoided_one():
+    handover = plan_handover(leader_with_proposals(), {2: "2.2", 3: "2.1"})
+    assert handover.successor(failed=[2]) == 3
+    assert handover.successor(avoid=[2], failed=[3]) == 3

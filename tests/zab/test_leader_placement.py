@@ -228,3 +228,9 @@ def test_only_a_hung_log_justifies_a_successor_that_failed_twice(trouble):
     followers = {sid: FollowerReport(sid, 0.0, True) for sid in (2, 3, 4, 5)}
     verdict = decide(trouble, leader(failed_successors=(2, 3, 4, 5) * 2, **TROUBLED[trouble]), followers)
     assert verdict == (5 if trouble is Trouble.HUNG_LOG else Verdict.STAY)
+
+
+def test_failed_successor_is_preferred_to_one_without_capacity():
+    trouble = Trouble.HUNG_LOG  # No other trouble makes a follower without capacity a candidate.
+    followers = {sid: FollowerReport(sid, 0.0, sid == 2) for sid in (2, 3, 4, 5)}
+    assert decide(trouble, leader(failed_successors=(2,), **TROUBLED[trouble]), followers) == 2

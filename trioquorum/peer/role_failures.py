@@ -36,7 +36,7 @@ class RoleFailureReporter:
 
     def report_unreachable(self, leader: int, address: str, reason: str) -> None:
         """Report that ``leader`` did not reply at the ``address`` that this peer dialled."""
-        line = f"no reply from the quorum port of peer {leader} at {address}; {BLOCKED_PORT_ADVICE}"
+        line = f"no reply from the quorum port of peer {leader} at {address}; check firewalls, proxies and its disk"
         self._report(LeaderUnreachable(leader=leader, address=address, reason=reason), leader, line)
 
     def record_failed_sync(self, leader: int, address: str, reason: str) -> None:

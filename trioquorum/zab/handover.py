@@ -32,10 +32,11 @@ class Handover:
         """Set the candidates: a map from each follower that replied to its last logged zxid."""
         self._reported_zxids = held
 
-    def successor(self, avoid: Collection[int] = ()) -> int | None:
+    def successor(self, avoid: Collection[int] = (), failed: Collection[int] = ()) -> int | None:
         """Return the candidate with the longest log, or ``None`` if there is none or no quorum would follow it.
 
-        A candidate in ``avoid`` is chosen only if there is no other.
+        A candidate in ``avoid`` is chosen only if there is no other. Among the rest, those to which a handover has
+        ``failed`` come last.
         """
         machine = self._machine
         config = machine.config
@@ -44,7 +45,9 @@ class Handover:
             return None
         able = [sid for sid in self._reported_zxids if config.can_lead(sid)]
         able = [sid for sid in able if self._wanted in (None, sid)]
-        return max(able, key=lambda sid: (sid not in avoid, self._logged_zxid(sid), sid), default=None)
+        return max(
+            able, key=lambda sid: (sid not in avoid, sid not in failed, self._logged_zxid(sid), sid), default=None
+        )
 
     def keeps_quorum(self) -> bool:
         """Return True if this leader and the followers that replied form a quorum."""

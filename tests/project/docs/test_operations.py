@@ -218,7 +218,7 @@ def set_up_production(reader):
     reader.replay("$ trioquorum status")
     (drill,) = reader.run("trioquorum handover")
     assert "warning" not in drill
-    assert reader.leader() == 3
+    assert reader.leader() == 1
     reader.run("trioquorum-backup.timer")
     first.run("test -s /var/lib/zookeeper-backups/*/backup.json")
 

@@ -17,7 +17,6 @@ from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
 from trioquorum_transports.memory import MemoryNetwork
 
-
 STALLS_ABOVE_BYTES = {"silent": 0, "small MTU": 1400}
 
 
@@ -142,6 +141,24 @@ async def test_last_copy_does_not_withdraw_beside_an_emptied_voter(away_s, autoj
         await ensemble.wait_serving()
         assert {it.event.leader for it in events_of(ensemble, Elected)[earlier:]} == {3}
         assert events_of(ensemble, CandidacyWithdrawn) == events_of(ensemble, TermFailed) == []
+
+
+@pytest.mark.parametrize(("slow", "flush_s"), list(product([(2,), (3,), (2, 3)], [2.5, 5])))
+async def test_slow_disks_cause_no_withdrawal(slow, flush_s, autojump_clock):
+    async with open_led_by(1) as ensemble:
+        for sid in slow:
+            ensemble.peers[sid].disk.flush_latency_s = flush_s
+        await ensemble.crash(1)
+        assert await ensemble.wait_serving(within_s=120) == 3
+        assert len(events_of(ensemble, Elected, 3)) > 2, "no term has failed"
+        assert events_of(ensemble, CandidacyWithdrawn) == []
+
+
+async def test_winner_withdraws_if_its_disk_outlasts_the_longest_timeout(autojump_clock):
+    async with open_led_by(1) as ensemble:
+        ensemble.peers[3].disk.flush_latency_s = 25
+        await ensemble.crash(1)
+        await ensemble.wait_until(lambda: events_of(ensemble, CandidacyWithdrawn, 3), within_s=600)
 
 
 @pytest.mark.parametrize("delay_s", [0.25, 0.35, 0.45])

@@ -355,8 +355,8 @@ def a_failed_winner_withdraws(patch):
 @safeguard("lost-disk-late-zookeeper", "without an acknowledged write")
 def a_winner_that_waited_for_data_does_not_withdraw(patch):
     @wrap(patch, Candidacy, "record_failed_term")
-    def withdraw_anyway(real, self, term_s, other_voters, *, is_brief, voters_lost_data):
-        real(self, term_s, other_voters, is_brief=is_brief, voters_lost_data=False)
+    def withdraw_anyway(real, self, term_s, other_voters, *, is_brief, waited_for_disks):
+        real(self, term_s, other_voters, is_brief=is_brief, waited_for_disks=False)
 
 
 @safeguard("withdrawn-rollback", "have a better history")

@@ -47,9 +47,9 @@ class WithdrawingVoter(Voter):
         self.candidacy = Candidacy()
         self.timeouts_left = 0
 
-    def fail_term(self, voters_lost_data):
+    def fail_term(self, waited_for_disks):
         self.candidacy.record_failed_term(
-            0, len(self.machine.others), is_brief=False, voters_lost_data=voters_lost_data
+            0, len(self.machine.others), is_brief=False, waited_for_disks=waited_for_disks
         )
 
     def fail_transfer(self):

@@ -103,6 +103,7 @@ class LeaderDiscovery:
             await self._epoch_acked.wait()
         stuck = self._agreement.dispensable_laggards()
         if stuck and not self._better_voter_error and self._elections.has_connectivity:
+            self._record_slow_disk(timeout_s)
             raise RoleEnded(f"peers {sorted(stuck)} did not promise epoch {self.epoch} within {timeout_s:.1f} s")
         otherwise = f"no quorum acknowledged epoch {self.epoch}"
         # Under a founding policy empty voters are routine, and the voter that they wait for may be elected too.
@@ -224,7 +225,15 @@ class LeaderDiscovery:
         for begun, noted in steps:
             await begun.wait()
             hangs = RoleEnded(f"this peer's disk did not write epoch {self.epoch} within {timeout_s:g} s")
-            await wait_or_raise(noted, hangs, timeout_s)
+            try:
+                await wait_or_raise(noted, hangs, timeout_s)
+            except RoleEnded:
+                self._record_slow_disk(timeout_s)
+                raise
+
+    def _record_slow_disk(self, timeout_s: float) -> None:
+        """Keep this peer from withdrawing (§5.4), unless the expired ``timeout_s`` cannot grow any further."""
+        self._context.met_slow_disk = timeout_s < self._init_limit_s
 
     async def watch_missing_voters(self) -> None:
         """Handle a quorum that is not enough, because some of its voters are empty or incomplete (§21.1).
