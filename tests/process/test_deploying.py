@@ -227,6 +227,9 @@ FOREIGN_AND_OFFICIAL = [
     ({"ZOOKEEPER_QUORUM_AUTH_SERVER_REQUIRE_SASL": "true"}, {"ZOO_CFG_EXTRA": "quorum.auth.serverRequireSasl=true"}),
     ({"ZOOKEEPER_SECURE_CLIENT_PORT": 2182}, {"ZOO_CFG_EXTRA": "secureClientPort=2182"}),
     ({"ZOO_TLS_QUORUM_ENABLE": "true"}, {"ZOO_CFG_EXTRA": "sslQuorum=true"}),
+    ({"ZOOKEEPER_SSL_QUORUM": 1, "JVMFLAGS": "-DsslQuorumReloadCertFiles=true"}, {"ZOO_CFG_EXTRA": "sslQuorum=true"}),
+    ({"ZOOKEEPER_ENFORCE_AUTH_ENABLED": "true"}, {"JVMFLAGS": "-Dzookeeper.enforce.auth.enabled=true"}),
+    ({"ZOOKEEPER_SESSION_REQUIRE_CLIENT_SASL_AUTH": "true"}, {"ZOO_CFG_EXTRA": "sessionRequireClientSASLAuth=true"}),
 ]
 
 
