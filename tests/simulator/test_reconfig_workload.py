@@ -21,7 +21,7 @@ CHOICE = Choice(workloads=("storm", "register"), safety_s=10.0)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample([2, 9, 11], long=[9]))
+@pytest.mark.parametrize("seed", sample([2, 8, 11], long=[8]))
 def test_reconfig_workload_passes(seed: int) -> None:
     """All peers are members again at the end of the run."""
     plan = CHOICE.plan(seed)
