@@ -57,6 +57,47 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
         assert (await holder.retry(holder.get, "/"))[0] == b"new", "a later retry is not fenced"
 
 
+@pytest.mark.parametrize("partition_s", [18, 25, 60])
+@pytest.mark.parametrize("releaser", ["another task", "the retried function"])
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_only_its_own_release_ends_the_fence_of_a_retry(kind, releaser, partition_s, autojump_clock):
+    async def release_lost_lock(after_s):
+        await trio.sleep(after_s)
+        with pytest.raises(SessionExpiredError):
+            await lock.release()
+
+    async def acquire_again_and_save():
+        await release_lost_lock(partition_s + 10)
+        await lock.acquire()
+        await trio.sleep(30)
+        await holder.set("/", b"again")
+
+    async def fail_to_save():
+        with pytest.raises(SessionExpiredError):
+            await holder.retry(holder.set, "/", b"old")
+
+    async def heal():
+        await trio.sleep(partition_s)
+        network.heal_all()
+
+    async with (
+        open_ensemble(network := MemoryNetwork(), peers=1) as ensemble,
+        ensemble.client(node="holder", renew=True) as holder,
+        ensemble.client() as reader,
+    ):
+        await reader.set("/", b"new")
+        async with trio.open_nursery() as nursery:
+            await (lock := LOCKS[kind](recipes, holder)).acquire()
+            network.cut("holder", "peer1")
+            nursery.start_soon(heal)
+            if releaser == "another task":
+                nursery.start_soon(fail_to_save)
+                await release_lost_lock(10)
+            else:
+                await holder.retry(acquire_again_and_save)
+        assert (await reader.get("/"))[0] == (b"new" if releaser == "another task" else b"again")
+
+
 async def test_retry_that_outlasts_an_orderly_release_continues(autojump_clock):
     async def release_and_save():
         assert recipes.current_lock() is handle
