@@ -200,7 +200,9 @@ SAFEGUARDS = {
         "did not match",
     ),
     "a refusal stays visible": Safeguard(
-        stub(ActiveRefusals, "_begin"), case(refusals.test_client_refusal_expires_and_keeps_its_first_reason), "first"
+        stub(ActiveRefusals, "_begin"),
+        case(refusals.test_client_refusal_expires_and_keeps_its_first_reason_for_the_alert),
+        "first",
     ),
     "status finds an unlisted leader": Safeguard(
         edit(_has_quorum, "if ids >= ensemble.voters", "if False"),
