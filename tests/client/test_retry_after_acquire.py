@@ -58,7 +58,7 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
 
 
 @pytest.mark.parametrize("partition_s", [18, 25, 60])
-@pytest.mark.parametrize("releaser", ["another task", "the retried function"])
+@pytest.mark.parametrize("releaser", ["another task", "its child", "the retried function"])
 @pytest.mark.parametrize("kind", LOCKS)
 async def test_only_its_own_release_ends_the_fence_of_a_retry(kind, releaser, partition_s, autojump_clock):
     async def release_lost_lock(after_s):
@@ -75,6 +75,11 @@ async def test_only_its_own_release_ends_the_fence_of_a_retry(kind, releaser, pa
     async def fail_to_save():
         with pytest.raises(SessionExpiredError):
             await holder.retry(holder.set, "/", b"old")
+
+    async def watch_and_save():
+        nursery.start_soon(release_lost_lock, 10)
+        await trio.sleep(partition_s + 10)
+        await holder.set("/", b"old")
 
     async def heal():
         await trio.sleep(partition_s)
@@ -93,9 +98,12 @@ async def test_only_its_own_release_ends_the_fence_of_a_retry(kind, releaser, pa
             if releaser == "another task":
                 nursery.start_soon(fail_to_save)
                 await release_lost_lock(10)
+            elif releaser == "its child":
+                with pytest.raises(SessionExpiredError):
+                    await holder.retry(watch_and_save)
             else:
                 await holder.retry(acquire_again_and_save)
-        assert (await reader.get("/"))[0] == (b"new" if releaser == "another task" else b"again")
+        assert (await reader.get("/"))[0] == (b"again" if releaser == "the retried function" else b"new")
 
 
 async def test_retry_that_outlasts_an_orderly_release_continues(autojump_clock):
