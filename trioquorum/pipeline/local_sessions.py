@@ -2,23 +2,46 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from trioquorum.errors import Code, PeerProtocolError
-from trioquorum.events import LocalSessionChanged
+from trioquorum.events import Events, LocalSessionChanged
 from trioquorum.pipeline.connection_state import ClientState, reject_queued_requests
+from trioquorum.pipeline.options import ServiceOptions
+from trioquorum.pipeline.throttling import HeldClients
+from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.prep import WriteRequest
 from trioquorum.tree.sessions import LOCAL_SESSION, SessionTracker
 from trioquorum.wire.client import REQUEST_HEADER, iter_multi_ops, reply
 from trioquorum.wire.records import CreateFlag, CreateRequest, Op
 
-if TYPE_CHECKING:
-    from trioquorum.pipeline.service import Service
-
 CLOSE_LOCAL_SESSION = (1 << 32) + 1
 """Pseudo-opcode of the queued closeSession of a local session. It is outside the range that clients can send."""
 
 EPHEMERAL = frozenset({CreateFlag.EPHEMERAL, CreateFlag.EPHEMERAL_SEQUENTIAL})
+
+
+class LocalSessionHost(Protocol):
+    """The part of ``Service`` that ``LocalSessions`` uses. ``clients`` and ``connecting`` are keyed by session id."""
+
+    tree: DataTree
+    options: ServiceOptions
+    events: Events
+    clients: dict[int, ClientState]
+    connecting: dict[int, ClientState]
+    held: HeldClients
+
+    def request(self, client: ClientState, payload: bytes) -> None:
+        """Process a request as for a global session."""
+
+    def answer_locally(self, client: ClientState, op: int, xid: int, payload: bytes) -> None:
+        """Answer a request after all earlier requests of its session."""
+
+    def submit(self, request: WriteRequest) -> None:
+        """Send a write to the leader."""
+
+    def closed(self, client: ClientState) -> None:
+        """Release the state of a closed connection."""
 
 
 class LocalSessions:
@@ -29,7 +52,7 @@ class LocalSessions:
     ephemeral makes the session global. All requests pass through ``submit_request``.
     """
 
-    def __init__(self, service: Service, *, upgrading: bool) -> None:
+    def __init__(self, service: LocalSessionHost, *, upgrading: bool) -> None:
         self._service = service
         self._upgrading = upgrading
         self._tracker = SessionTracker(service.options.tick_time_ms)
