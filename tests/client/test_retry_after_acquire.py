@@ -60,7 +60,7 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
 @pytest.mark.parametrize("partition_s", [18, 25, 60])
 @pytest.mark.parametrize("releaser", ["another task", "its child", "the retried function"])
 @pytest.mark.parametrize("kind", LOCKS)
-async def test_only_its_own_release_ends_the_fence_of_a_retry(kind, releaser, partition_s, autojump_clock):
+async def test_release_by_another_task_keeps_a_retry_fenced(kind, releaser, partition_s, autojump_clock):
     async def release_lost_lock(after_s):
         await trio.sleep(after_s)
         with pytest.raises(SessionExpiredError):
@@ -149,3 +149,49 @@ def test_blocking_retry(kind, attempt):
             holder.retry(save)
         takeover.result()
         assert holder.retry(holder.get, "/")[0] == b"new"
+
+
+@pytest.mark.parametrize("releaser", ["nobody", "its child"])
+@pytest.mark.parametrize("is_same_lock", [True, False])
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_acquiring_the_lost_lock_ends_the_fence_of_an_async_retry(kind, is_same_lock, releaser, autojump_clock):
+    async def release():
+        with pytest.raises(SessionExpiredError):
+            await lock.release(handle)
+
+    async def lose_acquire_and_save():
+        await other.delete(handle.path)
+        await trio.sleep(60)
+        assert handle.lost
+        if releaser == "its child":  # as with asyncio.shield
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(release)
+        await (lock if is_same_lock else recipes.Lock(other, "/unrelated")).acquire()
+        await holder.create("/saved")
+
+    async with (
+        open_ensemble(MemoryNetwork(), peers=1) as ensemble,
+        ensemble.client() as holder,
+        ensemble.client() as other,
+    ):
+        handle = await (lock := LOCKS[kind](recipes, holder)).acquire()
+        with suppress(SessionExpiredError):
+            await holder.retry(lose_acquire_and_save)
+        assert bool(await other.exists("/saved")) == is_same_lock
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("is_same_lock", [True, False])
+@pytest.mark.parametrize("kind", LOCKS)
+def test_acquiring_the_lost_lock_ends_the_fence_of_a_blocking_retry(kind, is_same_lock):
+    def lose_acquire_and_save():
+        other.delete(handle.path)
+        wait_until("the lock is lost", lambda: handle.lost)
+        (lock if is_same_lock else blocking.Lock(other, "/unrelated")).acquire()
+        holder.create("/saved")
+
+    with ZooKeeper(1) as server, blocking.Client(server.hosts) as holder, blocking.Client(server.hosts) as other:
+        handle = (lock := LOCKS[kind](blocking, holder)).acquire()
+        with suppress(SessionExpiredError):
+            holder.retry(lose_acquire_and_save)
+        assert bool(other.exists("/saved")) == is_same_lock
