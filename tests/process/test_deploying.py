@@ -260,6 +260,7 @@ def test_entrypoint_refuses_another_images_variables_unless_they_are_replaced(tm
         {"ZOO_SERVERS": HOSTS[0], "ZOOKEEPER_SERVER_1": HOSTS[0]},
         {"ZOO_ENABLE_AUTH": "no", "ZOO_SERVER_USERS": "kafka", "ZOO_ENABLE_QUORUM_AUTH": "false"},
         {"KAFKA_OPTS": JAAS, "ZOOKEEPER_CLIENT_PORT": 2181},
+        {"ZOOKEEPER_SECURE_CLIENT_PORT": "tcp://127.0.0.1:2281"},
     ],
 )
 def test_entrypoint_accepts_another_images_variables_if_they_change_nothing(tmp_path, variables):
