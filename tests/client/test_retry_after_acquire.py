@@ -1,4 +1,4 @@
-"""A ``retry`` that began after ``acquire`` never overwrites the next holder's data, however long a partition lasts."""
+"""A ``retry`` that began after ``acquire`` stays fenced in any partition, unless its function gives up the lock."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -7,7 +7,8 @@
 3. The holder's calls on the lock's own client fail only once the znode is gone; until then nobody else can have the
    lock. Inside a block they fail until it ends, and calls through other clients fail as soon as the handle is lost. An
    ``acquire`` has no visible end, so its calls fail for one session timeout from the first report. A refused call is
-   such a report. A ``retry`` that began before the end of that timeout stays fenced until it returns.
+   such a report. A ``retry`` that began before the end of that timeout stays fenced until its function returns,
+   releases the lock, or tries to acquire it again.
 
 Both clients follow them, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no rule.
 
