@@ -9,10 +9,11 @@ import sys
 from contextlib import nullcontext
 from functools import cache
 from itertools import product
+from multiprocessing import Pipe
 
 import pytest
 
-from tests.simulator.mutate import __main__ as command
+from tests.simulator.mutate import __main__ as command, trial
 from tests.simulator.mutate.checks import Check, seed_checks
 from tests.simulator.mutate.equivalents import read_equivalents
 from tests.simulator.mutate.hunting import Hunter, Journal
@@ -240,6 +241,20 @@ def test_check_that_does_not_return_fails(run, failure):
     """The loop outlasts its wall-clock timeout, which must not end a process that is merely slow."""
     ((_, outcome),) = run_forked([Trial(Check("stuck", run), cpu_s=0.2, wall_s=0.02)], lambda: None)
     assert outcome.failure.startswith(failure)
+
+
+def test_check_that_ends_just_after_its_timeout_is_not_blocked(monkeypatch):
+    def inspect_after_its_end(child):
+        release.send("")
+        os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        return is_asleep(child)
+
+    gate, release = Pipe(duplex=False)
+    is_asleep = trial._is_asleep
+    monkeypatch.setattr(trial, "_is_asleep", inspect_after_its_end)
+    with gate, release:
+        ((_, outcome),) = run_forked([Trial(Check("late", lambda _: gate.recv()), cpu_s=10, wall_s=0)], lambda: None)
+    assert outcome.failure == ""
 
 
 @pytest.mark.long

@@ -72,7 +72,7 @@ def run_forked(trials: Sequence[Trial], prepare: Callable[[], set[int] | None]) 
 
 def _receive(results: Connection, child: int, trial: Trial) -> Outcome:
     while not results.poll(trial.wall_s):
-        if _is_asleep(child):
+        if _is_asleep(child) and not results.poll():  # It may have ended since the timeout.
             return Outcome(f"still blocked after {trial.wall_s:.0f} s")
     try:
         return results.recv()
