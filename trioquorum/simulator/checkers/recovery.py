@@ -24,6 +24,7 @@ from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX, zxid_counter, zxid_epoch
+from trioquorum.zab.gaps import fork_zxid
 
 
 class EpochRecoveryChecker:
@@ -78,9 +79,15 @@ async def check_truncation(peer: int, files: Files, rng: Random) -> None:
     places = [zxid for zxid in places if snapshots and zxid > snapshots[0] and 0 < zxid_counter(zxid) < COUNTER_MAX]
     if not places:
         return
-    cut, disk = rng.choice(places), MemoryDisk({name: bytes(data) for name, data in files.items()})
+    disk = MemoryDisk({name: bytes(data) for name, data in files.items()})
+    db = await _recover(disk)
+    # Discarded proposals can stay in the logs that precede a leader's snapshot. No leader truncates to one of them.
+    places = [zxid for zxid in places if fork_zxid(db.origin.gaps, zxid) is None]
+    if not places:
+        return
+    cut = rng.choice(places)
     with suppress(RoleEnded):  # The peer received a snapshot, so its log never had this transaction.
-        await (await _recover(disk)).truncate(cut)
+        await db.truncate(cut)
         found = (await _recover(disk)).last_zxid
         invariant(found == cut, "recovery ends at the truncation point", peer=peer, cut=hex(cut), found=hex(found))
 
