@@ -6,6 +6,7 @@ disk works again. So these checks run on an idle ensemble, with one fault that l
 
 from collections.abc import Collection, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -31,6 +32,9 @@ INIT_LIMIT_S_MIN: Final = 4.0
 
 OVERLAPPING_WRITES: Final = 10
 """Writes per follower, half a flush apart: some wait for the leader's log and are sent once it has the earlier ones."""
+
+REQUEST_TIMEOUT_S: Final = 5.0
+"""Allowance for a request that does not queue behind others."""
 
 SLOW_TICK_SHARE: Final = 0.1
 """Delay of acknowledgements as a fraction of a tick; too small for any peer to count as slow."""
@@ -177,9 +181,13 @@ async def check_sync_sees_acknowledged_writes(
             seen is not None, "a sync at the leader covers writes that followers acknowledged", peer=leader, path=path
         )
 
+    slow_s = one_way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000
+    # Under a limit on requests in flight, the syncs queue, and each can need its own round trip to a quorum.
+    queued_s = len(followers) * OVERLAPPING_WRITES * (one_way_s + flush_s + slow_s)
+    connect = partial(ensemble.client, request_timeout_ms=round(1000 * (REQUEST_TIMEOUT_S + queued_s)))
     async with AsyncExitStack() as stack:
-        witness, *writers = [await stack.enter_async_context(ensemble.client(peer)) for peer in (leader, *followers)]
-        delay_acknowledgements(one_way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000)
+        witness, *writers = [await stack.enter_async_context(connect(peer)) for peer in (leader, *followers)]
+        delay_acknowledgements(slow_s)
         async with trio.open_nursery() as nursery:
             for peer, client in zip(followers, writers, strict=True):
                 for number in range(OVERLAPPING_WRITES):
