@@ -41,11 +41,18 @@ SLOW_TICK_SHARE: Final = 0.1
 
 
 async def check(
-    ensemble: MemoryEnsemble, network: SimulatedNetwork, *, one_way_s: float, flush_s: float, throttled: bool
+    ensemble: MemoryEnsemble,
+    network: SimulatedNetwork,
+    *,
+    one_way_s: float,
+    flush_s: float,
+    throttled: bool,
+    request_max: int | None = None,
 ) -> None:
     """Run the checks. No progress is required while the working voters are no quorum (guarantees.md, Availability).
 
     Packets take ``one_way_s``, and flushes ``flush_s``. ``throttled`` servers may refuse pipelined requests.
+    ``request_max`` is the plan's lowest limit on requests in flight, if it sets one.
 
     Raises:
         InvariantViolation: a check fails.
@@ -58,7 +65,7 @@ async def check(
     if len(voters) <= 1:
         return  # The remaining checks need a follower.
     if ensemble.peers[leader].config.leader_serves and not throttled:
-        await check_sync_sees_acknowledged_writes(ensemble, network, one_way_s, flush_s)
+        await check_sync_sees_acknowledged_writes(ensemble, network, one_way_s, flush_s, request_max)
     await check_new_link_replaces_old(ensemble, network)
     await check_writes_survive_hung_disk(ensemble, WRITES * HOPS * (one_way_s + flush_s))
     if DISK_PROBE_TICK_SHARE * ensemble.peers[leader].config.tick_time_ms / 1000 > 2 * (one_way_s + flush_s):
@@ -155,7 +162,11 @@ async def check_restarts_are_quick(ensemble: MemoryEnsemble) -> None:
 
 
 async def check_sync_sees_acknowledged_writes(
-    ensemble: MemoryEnsemble, network: SimulatedNetwork, one_way_s: float, flush_s: float
+    ensemble: MemoryEnsemble,
+    network: SimulatedNetwork,
+    one_way_s: float,
+    flush_s: float,
+    request_max: int | None = None,
 ) -> None:
     """Check that a sync at the leader covers the writes that followers have already acknowledged to their clients.
 
@@ -182,9 +193,11 @@ async def check_sync_sees_acknowledged_writes(
         )
 
     slow_s = one_way_s + SLOW_TICK_SHARE * master.config.tick_time_ms / 1000
-    # Under a limit on requests in flight, the syncs queue, and each can need its own round trip to a quorum.
-    queued_s = len(followers) * OVERLAPPING_WRITES * (one_way_s + flush_s + slow_s)
-    connect = partial(ensemble.client, request_timeout_ms=round(1000 * (REQUEST_TIMEOUT_S + queued_s)))
+    syncs, timeout_ms = len(followers) * OVERLAPPING_WRITES, None
+    if request_max is not None and request_max < syncs:
+        # The syncs queue under this limit, and each can need its own round trip to a quorum.
+        timeout_ms = round(1000 * (REQUEST_TIMEOUT_S + syncs * (one_way_s + flush_s + slow_s)))
+    connect = partial(ensemble.client, request_timeout_ms=timeout_ms)
     async with AsyncExitStack() as stack:
         witness, *writers = [await stack.enter_async_context(connect(peer)) for peer in (leader, *followers)]
         delay_acknowledgements(slow_s)
