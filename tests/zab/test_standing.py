@@ -13,6 +13,7 @@ from trioquorum.zab.standing import (
     QuarantinePlan,
     Replica,
     Standing,
+    counted_zxid,
     find_former_voters,
     is_foreign,
     knowledge,
@@ -99,6 +100,21 @@ def test_incomplete_replica_is_usable_only_if_an_operator_accepted_the_loss(loss
 )
 def test_replica_reports_its_last_zxid_to_a_leader_unless_it_needs_a_snapshot(standing, zxid):
     assert standing.joinable_zxid == zx(zxid)
+
+
+@cases(
+    ("standing", "leader_zxid", "zxid"),
+    {
+        "it needs no snapshot": (MEMBER, "3.1", "2.7"),
+        "complete": (replace(MEMBER, needs_snapshot=True), "3.1", "0"),
+        "the leader has one transaction": (replace(MEMBER, needs_snapshot=True), "0.1", "0"),
+        "the leader has none": (replace(MEMBER, needs_snapshot=True), "0", "-1"),
+        "incomplete": (replace(SHORT, needs_snapshot=True), "3.1", "-1"),
+        "untrusted": (replace(MEMBER, needs_snapshot=True, trusted=False), "3.1", "-1"),
+    },
+)
+def test_complete_replica_that_needs_a_snapshot_counts_towards_the_quorum(standing, leader_zxid, zxid):
+    assert counted_zxid(standing, zx(leader_zxid)) == zx(zxid)
 
 
 @cases(

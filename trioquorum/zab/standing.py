@@ -230,6 +230,16 @@ def vouches_for(standing: Standing, leader_epoch: int, leader_zxid: int, *, in_e
     return leader_zxid > 0 and (knowledge(leader_epoch, leader_zxid) >= needed or has_all_commits)
 
 
+def counted_zxid(standing: Standing, leader_zxid: int) -> int:
+    """Return the last zxid that a replica reports to a leader that it vouches for.
+
+    A leader does not count zxid −1, and sends no snapshot without a quorum. A complete replica therefore requests one
+    with zxid 0, unless the leader's own zxid is 0, because that leader would consider it up to date.
+    """
+    may_count = standing.trusted and standing.epoch and leader_zxid > 0
+    return 0 if standing.needs_snapshot and may_count else standing.joinable_zxid
+
+
 class QuarantinePlan(NamedTuple):
     """The copy that a replica keeps before a leader's snapshot replaces its history.
 

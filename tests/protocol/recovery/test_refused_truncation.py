@@ -1,0 +1,53 @@
+"""A leader fails just after it has sent a snapshot, and the next one orders a truncation to an earlier zxid."""
+
+import pytest
+import trio
+
+from tests.protocol.recovery.disks import unchecked_ensemble
+from tests.storage.kit import E1, E2, directory, stream, tree_of
+from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.testing.seeded import run
+from trioquorum.tree.data_tree import DataTree
+
+LEADER, RECEIVER = 1, 3
+FIRST_EPOCH = [E1 + 1, E1 + 2]
+
+
+def disk_with(snapshots, *logs, epoch):
+    return MemoryDisk(directory(snapshots, *logs) | {"currentEpoch": b"%d" % epoch, "acceptedEpoch": b"3"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("end", [E2, E2 + 1], ids=hex)
+@pytest.mark.parametrize("own_log", [FIRST_EPOCH[:1], [*FIRST_EPOCH, E1 + 3]], ids=["behind", "discarded write"])
+def test_two_voters_of_three_serve_the_leaders_history(own_log, end, restarts):
+    history = [*FIRST_EPOCH, *range(E2 + 1, end + 1)]
+    expected = tree_of(*history, last=end)
+
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            peers, reasons = ensemble.peers, []
+            ensemble.subscribe(lambda _, event: reasons.append(getattr(event, "reason", "")))
+            peers[LEADER].disk = disk_with({end: expected}, epoch=3)  # It wins although its zxid is lower.
+            peers[RECEIVER].disk = disk_with({0: DataTree()}, own_log, epoch=1)
+            await ensemble.start(RECEIVER)
+            await trio.sleep(1)
+            await peers[RECEIVER].database.replace(stream(tree_of(*history, end + 1)), end + 1)
+            if restarts:
+                await ensemble.crash(RECEIVER)
+                await ensemble.start(RECEIVER)
+            await ensemble.start(LEADER)
+
+            async def check_trees():
+                await ensemble.wait_serving(LEADER, RECEIVER)
+                for peer in (LEADER, RECEIVER):
+                    assert peers[peer].database.tree.nodes.keys() == expected.nodes.keys()
+
+            await check_trees()
+            assert sum(reason.startswith("cannot truncate to") for reason in reasons) == 1
+            await ensemble.crash()
+            await ensemble.start(LEADER, RECEIVER)
+            await check_trees()
+
+    run(0, scenario)
