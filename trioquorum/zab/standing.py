@@ -89,7 +89,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def joinable_zxid(self) -> int:
-        """The last zxid to report to a leader, or −1 to request a snapshot.
+        """The last zxid to report to a leader, or −1 to request a snapshot. See also ``counted_zxid``.
 
         A diverged replica reports 0, and so does an incomplete one with a torn, empty or doubtful tree. That also gets
         it a snapshot, but lets it count towards the quorum.
