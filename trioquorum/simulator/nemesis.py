@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeVar
 
+import msgspec
 import trio
 
 from trioquorum.errors import DiskFailed, StorageError, leaves
@@ -155,10 +156,9 @@ class Nemesis:
             peer.disk = life.disk.crash(0)
         if peer.id in self.damaged and all(config.voters - {peer.id} for config in peer.configs):
             # Like an operator, wipe a peer that refuses to start: the others have all the data.
-            peer.disk = self.new_disk(peer.id)
+            self.replace_disk(peer.id)
             self.allow_empty_disk_vote(peer.id)
             self.ensemble.safety.wiped(peer.id)
-            self.counts["disks wiped"] += 1
         dying = NODE.set("")  # A task started from the peer's own task would be frozen with the peer.
         self._nursery.start_soon(self.revive, peer.id, REVIVE_S)
         NODE.reset(dying)
@@ -174,6 +174,21 @@ class Nemesis:
             by_scrub = self.ensemble.peers[peer].established is not None
             injected = peer in self.ever_damaged and (by_scrub or not self.disk(peer).can_start())
             invariant(injected, "CorruptLog and CorruptSnapshot need a disk fault", peer=peer, reason=event.reason)
+
+    def replace_disk(self, peer: int) -> None:
+        """Give a stopped peer an empty disk, so that it starts from the server list in its configuration file.
+
+        Operators must update that file after a reconfiguration (resize.md). An outdated list is the harder test, so it
+        is updated only if it makes the peer a quorum by itself, which would found a new ensemble.
+        """
+        peers = self.ensemble.peers
+        config, committed = peers[peer].config, peers[peer].configs[0]
+        if committed.version and config.quorum_config().contains_quorum({peer}):
+            roles = {peer: "observer"} | {sid: member.role for sid, member in committed.members.items()}
+            specs = (msgspec.structs.replace(me, role=roles[it]) for it in sorted(roles) if (me := peers[it].config.me))
+            peers[peer].config = msgspec.structs.replace(config, peers=tuple(specs))
+        peers[peer].disk = self.new_disk(peer)
+        self.counts["disks wiped"] += 1
 
     def allow_empty_disk_vote(self, peer: int) -> None:
         """Like an operator, let a peer with an empty disk vote if the others have no quorum without it."""

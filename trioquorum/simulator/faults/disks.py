@@ -121,8 +121,7 @@ async def _damage(nemesis: Nemesis, fault: Fault, hit: Hit, *, overlaps: bool = 
         lost_log_when_new = COMPLETE_FILE not in disk.files and not _any_server_has_data(nemesis)
         if lost_log_when_new or (not leaves_quorum and not disk.can_start()):
             # No quorum with data can vouch for a leader without this peer, so its repair may need an operator.
-            ensemble.peers[peer].disk = nemesis.new_disk(peer)
-            nemesis.counts["disks wiped"] += 1
+            nemesis.replace_disk(peer)
         ensemble.safety.wiped(peer)
         nemesis.allow_empty_disk_vote(peer)
     await nemesis.revive(peer, 0.0)
