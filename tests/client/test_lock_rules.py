@@ -202,19 +202,19 @@ def test_listeners_hear_once_of_the_loss_and_once_of_the_deletion():
 def test_calls_through_other_clients_fail_only_inside_a_block(is_block, is_gone):
     hold = Hold(Lease())
     hold.lose("lost", is_gone=is_gone)
-    assert hold.fences_call(Lease(), is_block=is_block) is is_block
+    assert hold.refuses_call(Lease(), is_block=is_block) is is_block
 
 
 def test_own_calls_fail_once_the_znode_is_gone_and_after_an_acquire_for_one_timeout():
     hold = Hold(Lease())
 
-    def fenced():
-        return [hold.fences_call(hold.lease, is_block=is_block) for is_block in (True, False)]
+    def refusals():
+        return [hold.refuses_call(hold.lease, is_block=is_block) for is_block in (True, False)]
 
     hold.lose("lapsed")
     hold.report_loss()
-    assert fenced() == [False, False]
+    assert refusals() == [False, False]
     hold.lose("deleted", is_gone=True)
-    assert fenced() == [True, True]
+    assert refusals() == [True, True]
     hold.lease.now += hold.lease.timeout_s
-    assert fenced() == [True, False]
+    assert refusals() == [True, False]

@@ -1,4 +1,4 @@
-"""A ``retry`` that began after ``acquire`` stays fenced in any partition, unless its function gives up the lock."""
+"""A ``retry`` that began after ``acquire`` is refused in any partition, unless its function gives up the lock."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -54,13 +54,13 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
                 await holder.retry(save)
         assert handle.lost
         await trio.sleep(20)
-        assert (await holder.retry(holder.get, "/"))[0] == b"new", "a later retry is not fenced"
+        assert (await holder.retry(holder.get, "/"))[0] == b"new", "a later retry is not refused"
 
 
 @pytest.mark.parametrize("partition_s", [18, 25, 60])
 @pytest.mark.parametrize("releaser", ["another task", "its child", "the retried function"])
 @pytest.mark.parametrize("kind", LOCKS)
-async def test_release_by_another_task_keeps_a_retry_fenced(kind, releaser, partition_s, autojump_clock):
+async def test_release_by_another_task_still_refuses_a_retry(kind, releaser, partition_s, autojump_clock):
     async def release_lost_lock(after_s):
         await trio.sleep(after_s)
         with pytest.raises(SessionExpiredError):
@@ -154,7 +154,7 @@ def test_blocking_retry(kind, attempt):
 @pytest.mark.parametrize("releaser", ["nobody", "its child"])
 @pytest.mark.parametrize("is_same_lock", [True, False])
 @pytest.mark.parametrize("kind", LOCKS)
-async def test_acquiring_the_lost_lock_ends_the_fence_of_an_async_retry(kind, is_same_lock, releaser, autojump_clock):
+async def test_acquiring_the_lost_lock_ends_the_refusal_of_an_async_retry(kind, is_same_lock, releaser, autojump_clock):
     async def release():
         with pytest.raises(SessionExpiredError):
             await lock.release(handle)
@@ -183,7 +183,7 @@ async def test_acquiring_the_lost_lock_ends_the_fence_of_an_async_retry(kind, is
 @pytest.mark.realtime
 @pytest.mark.parametrize("is_same_lock", [True, False])
 @pytest.mark.parametrize("kind", LOCKS)
-def test_acquiring_the_lost_lock_ends_the_fence_of_a_blocking_retry(kind, is_same_lock):
+def test_acquiring_the_lost_lock_ends_the_refusal_of_a_blocking_retry(kind, is_same_lock):
     def lose_acquire_and_save():
         other.delete(handle.path)
         wait_until("the lock is lost", lambda: handle.lost)

@@ -15,7 +15,7 @@ from trioquorum.client.core import State, nothing
 from trioquorum.client.dialer import Dialer
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.lease_keeper import LeaseKeeper
-from trioquorum.client.record import lift_fences
+from trioquorum.client.record import lift_refusals
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
 from trioquorum.errors import RequestFailed
@@ -52,7 +52,7 @@ class Lifecycle:
 
         Closing waits at most ``CLOSE_TIMEOUT_MS`` for an unresponsive server, and then leaves the session to expire.
         """
-        lift_fences()
+        lift_refusals()
         try:
             async with background() as tasks:
                 self._tasks = tasks
@@ -168,7 +168,7 @@ class Lifecycle:
         done = anyio.Event()
 
         async def release() -> None:
-            lift_fences()
+            lift_refusals()
             try:
                 await work()
             except RequestFailed as error:

@@ -7,7 +7,7 @@
 3. The holder's calls on the lock's own client fail only once the znode is gone; until then nobody else can have the
    lock. Inside a block they fail until it ends, and calls through other clients fail as soon as the handle is lost. An
    ``acquire`` has no visible end, so its calls fail for one session timeout from the first report. A refused call is
-   such a report. A ``retry`` that began before the end of that timeout stays fenced until its function returns,
+   such a report. A ``retry`` that began before the end of that timeout is refused until its function returns,
    releases the lock, or tries to acquire it again.
 
 Both clients follow them, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no rule.
@@ -104,7 +104,7 @@ class Hold:
         """The time until rule 2 deletes the znode; infinite while no failure has been reported."""
         return math.inf if self.is_orderly else self.reported_at + self.lease.timeout_s - self.lease.clock()
 
-    def fences_call(self, lease: LeaseView, *, is_block: bool) -> bool:
+    def refuses_call(self, lease: LeaseView, *, is_block: bool) -> bool:
         """Return whether rule 3 refuses a call through the client of ``lease``, provided that the handle is lost."""
         if lease is not self.lease:
             return is_block

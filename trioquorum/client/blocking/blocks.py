@@ -91,7 +91,7 @@ class BlockScope(Scope):
 
     def __init__(self, block: Block, claim: Claim | None = None) -> None:
         super().__init__(claim)
-        self.block, self.is_fenced = block, True
+        self.block, self.can_refuse = block, True
         for handle in block.held:
             self.add(handle, with_threads=False)
 

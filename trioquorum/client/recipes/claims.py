@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.ownership import Claim, Phase, find_replacement, to_exit, to_release
 from trioquorum.client.recipes.handles import LockHandle, get_hold
-from trioquorum.client.record import current_party, end_retry_fences, record_attempt, recorded_attempts
+from trioquorum.client.record import current_party, end_retry_refusals, record_attempt, recorded_attempts
 
 
 class Tenure(Protocol):
@@ -80,7 +80,7 @@ class Claims(Generic[W]):
             _, tenure = self._tenures.get(earlier, (0, None))
             if tenure is not None and not earlier.is_block and earlier.holder.is_current() and _is_lost(tenure):
                 tenure.abandon()
-        end_retry_fences(lambda scope: scope.retired and scope.claim in attempts)
+        end_retry_refusals(lambda scope: scope.retired and scope.claim in attempts)
         claim = Claim(party := current_party(), is_block=is_block)
         record_attempt(self, party, claim)
         return claim

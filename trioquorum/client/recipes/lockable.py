@@ -20,7 +20,7 @@ from trioquorum.client.recipes.claims import Claims, SharedLock, handles_in
 from trioquorum.client.recipes.handles import LockHandle, held_handles
 from trioquorum.client.recipes.places import OWNER_POLL_S
 from trioquorum.client.recipes.worker_threads import UnattributedJobs, track_executor_calls
-from trioquorum.client.record import Scope, check_call, current_scopes, fencing_holds, own_paths, reset_record
+from trioquorum.client.record import Scope, check_call, checked_holds, current_scopes, own_paths, reset_record
 from trioquorum.client.transaction import as_bytes
 from trioquorum.errors import Code, RequestFailed, TimedOut
 
@@ -158,7 +158,7 @@ class _Acquisition(Generic[V]):
         self._error: Exception | None = None
 
     async def acquire(self) -> V:
-        check_call(self._client.shared_session.lease, fencing_holds())
+        check_call(self._client.shared_session.lease, checked_holds())
         if self._client.shared_session.lifecycle.go_on(partial(self._hold, own_paths())):
             try:
                 await self._settled.wait()
@@ -169,7 +169,7 @@ class _Acquisition(Generic[V]):
         if not self._value:
             raise self._error or RequestFailed(Code.SESSIONEXPIRED, "", CLOSED)
         for handle in self.handles:
-            self._scope.add(handle).is_fenced = True
+            self._scope.add(handle).can_refuse = True
         return self._value[0]
 
     def abandon(self) -> None:
@@ -177,7 +177,7 @@ class _Acquisition(Generic[V]):
         if self.claim.holder.has_ended() and self._scope not in current_scopes():
             self._unattributed.delay_release(self.handles)
         self._scope.leave()
-        self._scope.is_fenced = False
+        self._scope.can_refuse = False
         self._scope.retired |= not self.claim.holder.is_current()
         self._released.set()
 

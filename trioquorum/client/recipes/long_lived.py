@@ -13,7 +13,7 @@ import anyio.lowlevel
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client
 from trioquorum.client.lease import CLOSED
-from trioquorum.client.record import lift_fences
+from trioquorum.client.record import lift_refusals
 from trioquorum.client.tasks import beside
 from trioquorum.client.waits import waiting_for_others
 from trioquorum.errors import Code, RequestFailed
@@ -93,7 +93,7 @@ class LongLived(ABC):
                     raise
 
     async def _main(self, task: _Task) -> None:
-        lift_fences()
+        lift_refusals()
         try:
             with task.scope:
                 await self._run(task.ready)

@@ -135,7 +135,7 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
     cancellation = cancel_scope(HeldLock(place.path, hold))
     hold.listeners.append(cancellation.cancel)
     scope.add(place).enter()
-    scope.is_fenced = True
+    scope.can_refuse = True
     hold.users.add(scope)
     try:
         with cancellation:
@@ -145,7 +145,7 @@ async def while_held(place: LockHandle) -> AsyncIterator[None]:
             place._check()
         raise
     finally:
-        scope.is_fenced = False
+        scope.can_refuse = False
         hold.users.discard(scope)
         scope.leave()
         hold.listeners.remove(cancellation.cancel)
