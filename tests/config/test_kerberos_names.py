@@ -39,6 +39,12 @@ def test_only_local_realm_principals_are_shortened(strip, expected):
         ("RULE:[1:$1@$0] DEFAULT", "admin@ONE.TEST", "admin@ONE.TEST"),
         ("RULE:[1:$1]s/a/o/", "banana@ONE.TEST", "bonana"),
         ("RULE:[1:$1]s/a/o/g", "banana@ONE.TEST", "bonono"),
+        (r"RULE:[1:$1@$0](.*@\QTWO.TEST\E$)s/@\QTWO.TEST\E$//", "guest@TWO.TEST", "guest"),
+        (r"RULE:[1:$1@$0](.*@\QTWO.TEST\E$)s/@.*//", "guest@TWOxTEST", "guest@TWOxTEST"),
+        (r"RULE:[1:$1]s/\Q.+/-/", "a.+b@ONE.TEST", "a-b"),
+        (r"RULE:[1:$1]s/\Q\\E/-/", "a\\b@ONE.TEST", "a-b"),
+        (r"RULE:[1:$1]s/\\Q./-/", "a\\Qxb@ONE.TEST", "a-b"),
+        ("RULE:[1:$1@$0]s/(?iu)@two.test//", "guest@TWO.TEST", "guest"),
     ],
 )
 def test_auth_to_local_rules(rules, principal, expected):

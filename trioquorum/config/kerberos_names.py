@@ -24,7 +24,7 @@ class NameRules:
             self._unparsed = rest
             try:
                 self._rules.append(self._parse_rule())
-            except (ValueError, IndexError, re.error) as error:
+            except (ValueError, IndexError, OverflowError, re.error) as error:
                 raise ConfigError(f"auth.kerberos_name_rules is malformed at {rest!r}: {error}") from None
 
     def short_name(self, principal: str, default_realm: str) -> str | None:
@@ -48,7 +48,7 @@ class NameRules:
         count, template = int(head[1]), head[2]
         if any(not number or int(number) > count for number in re.findall(r"\$(\d*)", template)):
             raise ValueError(f"the template may only refer to $0 to ${count}")
-        condition = re.compile(found[1] if (found := self._take(r"\(([^)]*)\)")) else "(?s).*")
+        condition = _compile(found[1] if (found := self._take(r"\(([^)]*)\)")) else "(?s).*")
         rewrite = self._parse_substitution()
 
         def map_fields(fields: list[str], _: str) -> str | None:
@@ -63,9 +63,18 @@ class NameRules:
         if not (found := self._take("s/([^/]*)/([^/]*)/(g?)")):
             return str
         text = re.sub(r"\$(\d*)|\\(.?)", _translate_escape, found[2])
-        rewrite = partial(re.compile(found[1]).sub, text, count=0 if found[3] else 1)
+        rewrite = partial(_compile(found[1]).sub, text, count=0 if found[3] else 1)
         rewrite("")  # Raises now if the text refers to a missing group.
         return rewrite
+
+
+def _compile(pattern: str) -> re.Pattern[str]:
+    r"""Compile a pattern that may quote text as Java does, from ``\Q`` to ``\E`` or to the end of the pattern."""
+
+    def translate(found: re.Match[str]) -> str:
+        return found[0] if found[1] is None else re.escape(found[1])
+
+    return re.compile(re.sub(r"\\Q(.*?)(?:\\E|\Z)|\\.", translate, pattern, flags=re.DOTALL))
 
 
 def _translate_escape(found: re.Match[str]) -> str:

@@ -226,7 +226,7 @@ def _compression(entry: Entry) -> str:
 
 def _is_purge_enabled(entry: Entry) -> bool:
     """Return whether the purge interval, with or without a unit, is positive."""
-    found = re.fullmatch(r"(-?\d+)\s*(?:ms|[dhms])?", entry.value.lower())
+    found = re.fullmatch(r"(-?\d{1,100})\s*(?:ms|[dhms])?", entry.value.lower())
     if not found:
         raise invalid_value(entry, "hours, or a number with d, h, m, s or ms")
     return int(found[1]) > 0
