@@ -113,6 +113,54 @@ def test_each_connection_uses_the_latest_usable_files(server, tmp_path, renewed,
     assert not connects(server, tls, port)
 
 
+def split(combined):
+    """Write the certificate and the key of a combined PEM file to two files, as cert-manager does."""
+    key, mark, rest = combined.read_text().partition("-----BEGIN CERTIFICATE")
+    files = combined.with_suffix(".crt"), combined.with_suffix(".key")
+    files[0].write_text(mark + rest)
+    files[1].write_text(key)
+    return files
+
+
+@pytest.mark.parametrize("first", [0, 1], ids=["certificate first", "key first"])
+def test_separate_files_are_renewed_once_they_match(server, first):
+    files = split(server.other_ca.issue("current.pem"))
+    tls = tls_from_options(server.ca.file, *files)
+    for signer in (server.ca, server.other_ca):
+        renewed = split(signer.issue("renewed.pem"))
+        renewed[first].replace(files[first])
+        assert connects(server, tls, "client") == (signer is not server.ca)
+        renewed[1 - first].replace(files[1 - first])
+        assert connects(server, tls, "client") == (signer is server.ca)
+
+
+@pytest.mark.parametrize("command", ["status", "ls /", "sessions", "tasks"])
+def test_commands_connect_with_a_separate_key(server, command):
+    certificate, key = split(server.ca.issue("separate.pem"))
+    options = ["--tls-authority", server.ca.file, "--tls-certificate", certificate, "--tls-key", key]
+    code, _, errors = run(*command.split(), "-E", server.tls_host, *options)
+    assert (code, errors) == (0, "")
+
+
+@pytest.mark.parametrize("mistake", ["no key", "other key", "swapped", "no certificate", "key as CA"])
+def test_unusable_tls_files_are_named(server, mistake):
+    certificate, key = split(server.ca.issue("one.pem"))
+    other_key = split(server.ca.issue("two.pem"))[1]
+    options, expected = {
+        "no key": (["--tls-certificate", certificate], [certificate, "--tls-key"]),
+        "other key": (["--tls-certificate", certificate, "--tls-key", other_key], [certificate, other_key]),
+        "swapped": (["--tls-certificate", key, "--tls-key", certificate], [certificate, key]),
+        "no certificate": (["--tls-key", key], ["requires --tls-certificate"]),
+        "key as CA": (["--tls-authority", key], [key, "expected PEM certificates"]),
+    }[mistake]
+    for command in [*COMMANDS, f"takeover {server.config}", "lock /a"]:
+        where = [] if command.startswith("takeover") else ["-E", server.tls_host]
+        program = ["--", "true"] if command.startswith("lock") else []
+        code, _, errors = run(*command.split(), *where, *options, *program)
+        assert (bool(code), errors.count("\n")) == (True, 1), (command, errors)
+        assert all(str(each) in errors for each in expected), (command, errors)
+
+
 REFUSALS = [
     *product(COMMANDS, ["expired"], ["hosts", "file", "admin", "both"]),
     *product(["status", "top", "ls /"], ["untrusted", "wrong CA"], ["hosts", "admin"]),

@@ -9,7 +9,14 @@ import trio
 import typer
 
 from trioquorum.cli.connection import ConnectionOptions
-from trioquorum.cli.shared import ClientCertificate, DryRun, ServerCaOption, reporting_errors, tls_from_options
+from trioquorum.cli.shared import (
+    ClientCertificate,
+    ClientKey,
+    DryRun,
+    ServerCaOption,
+    reporting_errors,
+    tls_from_options,
+)
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
 from trioquorum.process.lifecycle import Exit
@@ -40,6 +47,7 @@ def takeover(
     ] = None,
     tls_authority: ServerCaOption = None,
     tls_certificate: ClientCertificate = None,
+    tls_key: ClientKey = None,
     auth_file: Annotated[
         Path | None, typer.Option(help="A file with logins, one per line: sasl:name:password, digest:name:password.")
     ] = None,
@@ -51,7 +59,7 @@ def takeover(
         if (stop is None) != (start is None) or (stop is not None and not go):
             raise ConfigError("--stop and --start must be used together, and require --go")
         steps = _steps(to, stop, start)
-        tls = tls_from_options(tls_authority, tls_certificate, any_server=True)
+        tls = tls_from_options(tls_authority, tls_certificate, tls_key, any_server=True)
         options = ConnectionOptions(auth_file=auth_file)
         login = Login(sasl=options.sasl(), identities=tuple(options.identities()))
         try:

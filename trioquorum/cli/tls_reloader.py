@@ -6,6 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from trioquorum.errors import ConfigError
+
 
 class TlsReloader:
     """Calls ``load`` for a new context when one of ``files`` has changed. Create it before the files are first read.
@@ -32,7 +34,7 @@ class TlsReloader:
 
     def _reload(self) -> ssl.SSLContext | None:
         """Return the context of the latest usable renewal, or None if there was none."""
-        with suppress(OSError):  # During a renewal, a file can be missing or incomplete.
+        with suppress(ConfigError, OSError):  # During a renewal, a file can be missing or incomplete.
             versions = self._read_versions()
             if versions != self._latest[0] and all(file.is_file() for file in self._files):  # A pipe would block.
                 self._latest = versions, self._load()
