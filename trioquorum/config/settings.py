@@ -156,7 +156,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """
 
     history_bytes_max: int = 0
-    """The maximum disk space for retained history; 0 is unlimited. History is purged if the disk is nearly full."""
+    """The maximum disk space for retained history; 0 is unlimited. A history that does not fit is shortened."""
 
     super_digest: SecretStr = ""
     """The digest of the super user, who has all permissions, ``user:BASE64(SHA1("user:password"))``; empty for none."""

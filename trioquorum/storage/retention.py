@@ -50,11 +50,29 @@ from trioquorum.wire.zxid import zxid_counter
 _ZxidFiles = Sequence[tuple[int, str]]
 
 
+class Excess(msgspec.Struct, frozen=True):
+    """The bytes that a purge should free to leave enough space: of snapshots, of logs, and of both together."""
+
+    snapshot_bytes: int = 0
+    log_bytes: int = 0
+    total_bytes: int = 0
+
+    def is_covered_by(self, snapshot_bytes: int, log_bytes: int) -> bool:
+        """Return whether deleting snapshots and logs of these sizes frees enough."""
+        is_enough_of_each = snapshot_bytes >= self.snapshot_bytes and log_bytes >= self.log_bytes
+        return is_enough_of_each and snapshot_bytes + log_bytes >= self.total_bytes
+
+
 class HistoryRetention(msgspec.Struct, frozen=True):
-    """Retention of older files for the history commands: back to ``since_ms``, within ``bytes_max`` (0: unlimited)."""
+    """Retention of older files for the history commands: back to ``since_ms``, within ``bytes_max`` (0: unlimited).
+
+    A purge retains less if that is needed to free ``excess``, and then calls ``on_shortened``.
+    """
 
     since_ms: int
     bytes_max: int
+    excess: Excess = Excess()
+    on_shortened: Callable[[], object] = lambda: None
 
 
 async def purge(
@@ -80,7 +98,10 @@ async def purge(
     if oldest is None:
         return
     if history is not None:
-        oldest = await _oldest_retained(snapshots, logs, found, begun, oldest, history)
+        configured = await _oldest_retained(snapshots, logs, found, begun, oldest, history)
+        oldest = max(configured, await _oldest_that_fits(snapshots, logs, found, begun, oldest, history.excess))
+        if oldest > configured:
+            history.on_shortened()
     first_log = await _first_verified_log(logs, oldest if logs_after is None else min(oldest, logs_after))
     await _remove_before(snapshots, logs, oldest, first_log, events, low_space=False)
 
@@ -274,6 +295,21 @@ async def _oldest_retained(
             break
         if await passes_quick_check(snapshots, name):
             oldest = zxid
+    return oldest
+
+
+async def _oldest_that_fits(
+    snapshots: PurgeableDisk, logs: PurgeableDisk, found: _ZxidFiles, begun: _ZxidFiles, oldest: int, excess: Excess
+) -> int:
+    """Return the zxid of the first snapshot before which the files add up to ``excess``, at most ``oldest``."""
+    await trio.lowlevel.checkpoint()
+    snapshot_bytes = log_bytes = counted = 0
+    for zxid, name in [each for each in found if each[0] < oldest]:
+        first = _first_log_for(begun, zxid)
+        log_bytes += sum([await logs.size(log) for begins, log in begun if counted <= begins < first])
+        if excess.is_covered_by(snapshot_bytes, log_bytes):
+            return zxid
+        snapshot_bytes, counted = snapshot_bytes + await snapshots.size(name), first
     return oldest
 
 

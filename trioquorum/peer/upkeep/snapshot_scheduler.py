@@ -9,14 +9,20 @@ import trio
 
 from trioquorum.config import ServerConfig
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
-from trioquorum.events import Events, SnapshotFailed
+from trioquorum.events import Events, HistoryShortened, SnapshotFailed
 from trioquorum.storage.database import Database
 from trioquorum.storage.log_writer import DiskSpaceMonitor, LogActivityTimer
-from trioquorum.storage.retention import HistoryRetention
+from trioquorum.storage.retention import Excess, HistoryRetention
 
 PURGE_INTERVAL_S: Final = 3600.0
 """Old files are purged at startup, at this interval, and after each snapshot."""
 HOUR_MS: Final = 3_600_000
+HISTORY_SHARE: Final = 2 / 3
+"""With a history, a purge leaves the snapshots and logs at most this share of the space that they could use. The rest
+takes the writes until the next purge. A fuller volume would cause ever earlier snapshots (``_is_due``).
+"""
+WARNING_PAUSE_HOURS_MIN: Final = 24
+"""``HistoryShortened`` is repeated only after the history has fitted for this long, and for ``history_hours``."""
 SNAP_COUNT: Final = 100_000
 """The default snapCount, raised to the number of znodes if that is larger. Writing or loading a znode in a snapshot
 costs about as much as logging or replaying a transaction.
@@ -39,7 +45,7 @@ class SnapshotScheduler:
 
     The count spans roles and restarts. The fraction is random, so that peers do not all write snapshots at once
     (disk-format §6). On a small volume snapshots come earlier, and when space runs low fewer files are retained
-    (``_reclaim``).
+    (``_reclaim``). A history that does not fit loses its oldest files first (``_find_excess``).
     """
 
     def __init__(
@@ -60,6 +66,8 @@ class SnapshotScheduler:
         self._purge_at = trio.current_time()
         self._reclaimed_at = (0, -1)  # the log position and the free space at the last attempt
         self._sealed = False
+        self._retains_history = bool(config.history_hours or config.history_bytes_max)
+        self._shortened_at = -math.inf
         self._scrub_at = trio.current_time() + SCRUB_PAUSE_S_MIN
         self._repairs = 0
         self._schedule_next(*db.replayed)
@@ -146,7 +154,7 @@ class SnapshotScheduler:
         return space.free_bytes >= 0 and not (snapshot_fits and space.headroom_bytes >= 0)
 
     async def _reclaim(self) -> None:
-        """Free space in steps, each only if the last was not enough: drop the history, older snapshots, and the log.
+        """Free space in steps, each only if the last was not enough: drop old history, older snapshots, and the log.
 
         Without ``purge_enabled`` nothing is deleted; one snapshot is taken, so that `trioquorum purge` can do it.
         """
@@ -155,11 +163,13 @@ class SnapshotScheduler:
             return
         self._reclaimed_at = state
         if self._config.purge_enabled:
-            await db.purge(self._config.limits.snapshots_kept)
+            has_shortened = await self._purge_files()
             await space.measure()
-            if self._is_space_low() and await self._should_compact():
-                await db.compact()
+            while has_shortened and self._is_space_low():  # Other files may have taken the space meanwhile.
+                has_shortened = await self._purge_files()
                 await space.measure()
+            if self._is_space_low() and await self._should_compact():
+                await self._compact()
         elif self._sealed or not space.nearly_full:
             self._sealed = space.nearly_full
             return
@@ -167,8 +177,13 @@ class SnapshotScheduler:
         if self._is_space_low() and fits and await self._should_compact():
             self._sealed = await self._take_snapshot(seal_log=True)
             if self._sealed and self._config.purge_enabled:
-                await db.compact()
-                await space.measure()
+                await self._compact()
+
+    async def _compact(self) -> None:
+        await self._db.compact()
+        await self._disk_space.measure()
+        if self._retains_history:
+            await self._report_shortened_history()
 
     async def _should_compact(self) -> bool:
         """Return True if keeping only one new snapshot would save much, and enough for writes to be accepted."""
@@ -183,11 +198,43 @@ class SnapshotScheduler:
 
     async def _purge(self) -> None:
         self._purge_at = trio.current_time() + PURGE_INTERVAL_S
-        await self._db.purge(self._config.limits.snapshots_kept, self._history_retention())
+        await self._purge_files()
 
-    def _history_retention(self) -> HistoryRetention | None:
-        """Return the retention for the history commands, or None if it is off or the disk is nearly full."""
-        hours, bytes_max = self._config.history_hours, self._config.history_bytes_max
-        if self._disk_space.nearly_full or not (hours or bytes_max):
-            return None
-        return HistoryRetention(self._wall_ms() - hours * HOUR_MS if hours else 0, bytes_max)
+    async def _purge_files(self) -> bool:
+        """Delete the files that neither recovery nor the history needs. Return whether space limited the history."""
+        config, shortened, history = self._config, trio.Event(), None
+        if self._retains_history:
+            since_ms = self._wall_ms() - config.history_hours * HOUR_MS if config.history_hours else 0
+            history = HistoryRetention(since_ms, config.history_bytes_max, await self._find_excess(), shortened.set)
+        await self._db.purge(config.limits.snapshots_kept, history)
+        if shortened.is_set():
+            await self._report_shortened_history()
+        return shortened.is_set()
+
+    async def _find_excess(self) -> Excess:
+        """Return by how much the snapshots and logs exceed ``HISTORY_SHARE`` of each volume's usable space.
+
+        The usable space is what they occupy plus the headroom, less the next snapshot. It shrinks as other files grow.
+        """
+        space = self._disk_space
+        await space.measure()
+        if space.free_bytes < 0:
+            return Excess()
+
+        def exceed(stored_bytes: int, free_bytes: int) -> int:
+            return stored_bytes - int(HISTORY_SHARE * (stored_bytes + space.headroom_of(free_bytes)))
+
+        stored, snapshot_free = await self._db.stored_bytes(), space.snapshot_free_bytes - self._snapshot_bytes()
+        if space.shares_volume:
+            return Excess(total_bytes=exceed(stored, snapshot_free))
+        logs = await self._db.log_bytes()
+        return Excess(snapshot_bytes=exceed(stored - logs, snapshot_free), log_bytes=exceed(logs, space.log_free_bytes))
+
+    async def _report_shortened_history(self) -> None:
+        """Warn that the history is shorter than configured, unless that has been so since the last warning."""
+        stored, now = await self._db.stored_bytes(), trio.current_time()
+        pause_s = max(self._config.history_hours, WARNING_PAUSE_HOURS_MIN) * HOUR_MS / 1000
+        if now > self._shortened_at + pause_s:
+            await self._disk_space.measure()
+            self._events.emit(HistoryShortened(stored_bytes=stored, free_bytes=self._disk_space.free_bytes))
+        self._shortened_at = now

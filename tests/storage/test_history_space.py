@@ -1,0 +1,151 @@
+"""A history that does not fit on its disk shrinks gradually, and the server warns once."""
+
+from contextlib import asynccontextmanager
+from itertools import product
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from tests.storage.kit import TIME_MS, Heard, load, set_data
+from trioquorum.config import standalone
+from trioquorum.events import DiskNearlyFull, FilesPurged, HistoryShortened
+from trioquorum.limits import Limits
+from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
+from trioquorum.storage.log_writer import DiskSpaceMonitor
+from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.wire.txn import decode_txn
+
+VALUE_BYTES = 10_000
+RESERVE_BYTES = 8 * VALUE_BYTES
+CAPACITY = 300
+"""The usable space of a volume, in values. A snapshot takes one value, and so does a write."""
+LAYOUTS = ["one volume", "small log volume", "small snapshot volume"]
+SETTINGS = [{"history_hours": 48}, {"history_bytes_max": 1 << 40}]
+
+
+class Volume(MemoryDisk):
+    """A disk on which other files occupy ``others`` of the ``capacity``, both in values."""
+
+    def __init__(self, capacity):
+        super().__init__()
+        self.volume, self.capacity, self.others = object(), capacity, 0
+
+    async def free_bytes(self):
+        await trio.lowlevel.checkpoint()
+        return max(0, 2 * RESERVE_BYTES + (self.capacity - self.others) * VALUE_BYTES - self.used_bytes())
+
+
+class RarelyPolledSpace(DiskSpaceMonitor):
+    intervals_s = (1800.0, 1800.0)  # Polling every second would take most of the tests' time.
+
+
+class Server:
+    """The storage of a server whose snapshots are one or two writes apart if it has a small snapshot volume."""
+
+    def __init__(self, layout):
+        self.small, large = Volume(CAPACITY // 3 if layout == LAYOUTS[2] else CAPACITY), Volume(1 << 20)
+        self.disks = dict(zip(LAYOUTS, [(self.small,) * 2, (large, self.small), (self.small, large)], strict=True))[
+            layout
+        ]
+        self.limits = Limits(snap_count=3 if layout == LAYOUTS[2] else 10, scrub_bytes_per_s=0)
+        self.heard = Heard()
+
+    @asynccontextmanager
+    async def run(self, **settings):
+        config = replace(standalone(Path("unused")), limits=self.limits, **settings)
+        self.db = await load(*self.disks, heard=self.heard)
+        self.space = RarelyPolledSpace(self.disks, RESERVE_BYTES, self.heard.events)
+        scheduler = SnapshotScheduler(self.db, config, Random(1), self.space, self.heard.events, lambda: TIME_MS)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.db.log_writer.run)
+            nursery.start_soon(scheduler.run)
+            yield self
+            nursery.cancel_scope.cancel()
+
+    async def write(self):
+        zxid = self.db.last_zxid + 1
+        payload = set_data(zxid, "/", bytes(VALUE_BYTES), zxid)
+        self.db.append([(zxid, payload)])
+        self.db.apply(decode_txn(payload))
+        await self.wait()
+
+    async def wait(self):
+        await self.space.measure()
+        await trio.sleep(self.space.intervals_s[0] + 1)
+
+    def measure_use(self):
+        """Return the server's share of the space that other files leave on the small volume."""
+        return self.small.used_bytes() / VALUE_BYTES / (self.small.capacity - self.small.others)
+
+    async def fill(self):
+        while not self.heard.of(HistoryShortened):
+            await self.write()
+            assert self.db.last_zxid < 2 * CAPACITY, "no warning"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("layout", "settings"), [*product(LAYOUTS, SETTINGS[:1]), (LAYOUTS[0], SETTINGS[1])], ids=str)
+async def test_own_writes_displace_only_the_oldest_history(layout, settings, autojump_clock):
+    async with Server(layout).run(**settings) as server:
+        await server.fill()
+        for _ in range(CAPACITY // 2):
+            await server.write()
+            assert 0.55 < server.measure_use() < 0.8
+    assert len(server.heard.of(HistoryShortened)) == 1
+    assert not server.heard.of(DiskNearlyFull)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [True, False], ids=["busy", "idle"])
+@pytest.mark.parametrize("step", [0.02, 0.5], ids=["slowly", "suddenly"])
+@pytest.mark.parametrize("layout", LAYOUTS)
+async def test_other_files_displace_only_as_much_history_as_they_need(layout, step, writes, autojump_clock):
+    async with Server(layout).run(history_hours=48) as server:
+        await server.fill()
+        while server.small.others < server.small.capacity // 2:
+            server.small.others += int(step * server.small.capacity)
+            await (server.write() if writes else server.wait())
+            assert server.measure_use() > 0.5
+        await server.wait()
+        await server.wait()
+        assert server.measure_use() < 0.9
+        assert not server.space.nearly_full
+    assert len(server.heard.of(HistoryShortened)) == 1
+
+
+async def test_history_gives_way_entirely_before_writes_are_refused(autojump_clock):
+    async with Server(LAYOUTS[0]).run(history_hours=48) as server:
+        for _ in range(50):
+            await server.write()
+        server.small.others = CAPACITY - 1
+        await server.wait()
+        await server.wait()
+        assert not server.space.nearly_full
+        assert len(sorted_by_zxid(server.small.files, SNAPSHOT)) == 1
+    assert len(server.heard.of(HistoryShortened)) == 1
+
+
+async def test_history_that_fits_is_kept_and_a_later_shortage_is_reported_again(autojump_clock):
+    async with Server(LAYOUTS[0]).run(history_hours=48) as server:
+        await server.fill()
+        server.small.capacity *= 2
+        purges = len(server.heard.of(FilesPurged))
+        for _ in range(100):  # 50 hours
+            await server.write()
+        assert len(server.heard.of(FilesPurged)) == purges
+        server.small.others = CAPACITY
+        await server.write()
+    assert len(server.heard.of(HistoryShortened)) == 2
+
+
+@pytest.mark.parametrize("settings", [{}, {"history_bytes_max": 50 * VALUE_BYTES}], ids=["off", "small"])
+async def test_purge_that_the_settings_ask_for_is_no_warning(settings, autojump_clock):
+    async with Server(LAYOUTS[0]).run(**settings) as server:
+        for _ in range(CAPACITY):
+            await server.write()
+    assert server.heard.of(FilesPurged)
+    assert not server.heard.of(HistoryShortened)
