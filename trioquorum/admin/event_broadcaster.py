@@ -23,6 +23,8 @@ from trioquorum import events as kinds
 from trioquorum.admin.feed import EVENT_KINDS, US_PER_S, Dropped, EventFrame, HistoryFrame, Sample, encode, pack_frames
 from trioquorum.admin.settings import AdminLimits
 from trioquorum.events import Event
+from trioquorum.metrics.backups import is_backup_event
+from trioquorum.wire.election import PeerState
 
 
 class Hub:
@@ -35,6 +37,7 @@ class Hub:
         self.next_seq = 0
         self._started_at = trio.current_time()
         self._dropped = 0
+        self._is_looking = True
         self._pages: dict[Page, None] = {}
         self._tracing: dict[Page, None] = {}
         self._elections = Ring(limits.election_events_max, limits.election_bytes_max)
@@ -63,12 +66,23 @@ class Hub:
     def read(self, event: Event) -> None:
         """Retain and broadcast one event, if the feed carries its kind."""
         wanted = _POLICIES.get(type(event))
-        if wanted is None:
+        if wanted is None or self.is_routine(event):
             return
+        if isinstance(event, kinds.StateChanged):
+            self._is_looking = event.new == LOOKING
         if wanted is FeedPolicy.TRACED:
             self.read_traced(event)
         elif wanted is not FeedPolicy.WATCHED or self._pages:
             self._record(event, self._elections if wanted is FeedPolicy.ELECTION else self._other_events)
+
+    def is_routine(self, event: Event) -> bool:
+        """Return whether ``event`` reports a backup, or a vote between two peers of which neither is LOOKING.
+
+        Such votes are link probes. Both recur for as long as a leader serves, and would evict its election.
+        """
+        if isinstance(event, kinds.VoteHeard):
+            return not self._is_looking and event.state != LOOKING
+        return is_backup_event(event)
 
     def _record(self, event: Event, ring: Ring) -> None:
         seq, self.next_seq = self.next_seq, self.next_seq + 1
@@ -184,6 +198,7 @@ class Ring:
 
 
 NO_SEQ: Final = -1
+LOOKING: Final = PeerState.LOOKING.name.lower()
 
 HISTORY_CHUNK_BYTES: Final = 256 << 10
 """The approximate size of one ``HistoryFrame``."""

@@ -23,6 +23,7 @@ from trioquorum.events import (
     StateChanged,
     SyncProgress,
 )
+from trioquorum.metrics.backups import is_backup
 from trioquorum.metrics.catalog import COUNTER, EVENT_METRICS, QUANTILE, SUMMARY, find_metric
 from trioquorum.metrics.refusals import ActiveRefusals
 
@@ -108,7 +109,7 @@ class Metrics:
         self.sync_received_bytes = event.received_bytes
 
     def _learner_syncing(self, event: LearnerSyncing) -> None:
-        if event.mode in ("DIFF", "SNAP"):
+        if event.mode in ("DIFF", "SNAP") and not is_backup(event.learner):
             self._counters[f"{event.mode.lower()}_count"] += 1
 
     def _session_expired(self, event: SessionExpired) -> None:

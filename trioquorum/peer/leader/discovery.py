@@ -19,6 +19,7 @@ import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
 from trioquorum.events import PhaseChanged
+from trioquorum.metrics.backups import is_backup
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.election.driver import ElectionDriver
 from trioquorum.peer.role_failures import BLOCKED_PORT_ADVICE
@@ -119,19 +120,21 @@ class LeaderDiscovery:
 
     def ack_new_leader(self, sid: int, zxid: int) -> None:
         """Rule N: record a peer's ACK of NEWLEADER, and set ``quorum_formed`` once a quorum has acknowledged."""
-        if self._agreement.ack_new_leader(sid, zxid):
+        if not is_backup(sid) and self._agreement.ack_new_leader(sid, zxid):
             self.quorum_formed.set()
 
     async def epoch_to_propose(self, sid: int, accepted_epoch: int) -> int:
         """Rule E: record a learner's acceptedEpoch, and return the new epoch once a quorum has connected."""
-        self._propose_epoch(sid, accepted_epoch)
+        if not is_backup(sid):  # The agreement would remember the id of every backup for the whole term.
+            self._propose_epoch(sid, accepted_epoch)
         timed_out = LinkClosed("timed out waiting for a quorum to agree on an epoch")
         await wait_or_raise(self._epoch_known, timed_out, self._init_limit_s)
         return self.epoch
 
     async def epoch_acked(self, sid: int, current_epoch: int, last_zxid: int) -> None:
         """Rule A: record a learner's ACKEPOCH, and wait until a quorum has acknowledged and currentEpoch is written."""
-        self._ack_epoch(sid, current_epoch, last_zxid)
+        if not is_backup(sid):
+            self._ack_epoch(sid, current_epoch, last_zxid)
         await wait_or_raise(self._may_sync, LinkClosed("no quorum acknowledged the new epoch"), self._init_limit_s)
 
     def _propose_epoch(self, sid: int, accepted_epoch: int) -> None:

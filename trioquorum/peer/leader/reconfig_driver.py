@@ -5,6 +5,7 @@ import trio
 from trioquorum.errors import (
     RoleEnded,
 )
+from trioquorum.metrics.backups import is_backup
 from trioquorum.peer.context import FINAL_REPLY_GRACE_S, PeerContext
 from trioquorum.peer.learner_master.handler import LearnerPort
 from trioquorum.pipeline.leader import LeaderService
@@ -58,6 +59,6 @@ class ReconfigDriver:
         await trio.sleep(FINAL_REPLY_GRACE_S)
         with trio.move_on_after(self._context.config.tick_time_ms / 2000):
             await trio.lowlevel.checkpoint()
-            while self._port.handlers:
+            while not all(map(is_backup, self._port.handlers)):
                 await self._port.departures.park()
         await trio.lowlevel.checkpoint()

@@ -27,6 +27,7 @@ from trioquorum.errors import (
     StorageError,
 )
 from trioquorum.events import Events
+from trioquorum.metrics.backups import BACKUP_OBSERVER_IDS
 from trioquorum.offline.logs import unexpected_loss
 from trioquorum.peer.links.sasl import PeerAuthenticator
 from trioquorum.peer.links.tls import with_credentials
@@ -57,9 +58,6 @@ from trioquorum.zab.quorum import QuorumConfig
 # nothing to the ensemble.
 #
 # A deposed leader that has not noticed yet may still serve the copy, which is then slightly stale but consistent.
-
-BACKUP_OBSERVER_IDS: Final = range(1 << 32, (1 << 32) + (1 << 16))
-"""Above every valid member id. Chosen at random, because two clients with the same id would disconnect each other."""
 
 CONNECT_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 0.25

@@ -26,8 +26,9 @@ const ELECTION_EVENTS = new Set([
   "sync_received",
   "connections_kept",
 ]);
+const BACKUP_ID_MIN = 2 ** 32; // a backup joins as a learner with such an id, and servers up to 0.7.0 report it
 /** Whether an event frame may belong to an election. */
-export const isElectionEvent = ({ fact }) => ELECTION_EVENTS.has(fact.event);
+export const isElectionEvent = ({ fact }) => ELECTION_EVENTS.has(fact.event) && !(fact.learner >= BACKUP_ID_MIN);
 
 const LATE_MS = 3000; // a quorum that took longer waited for a peer
 
