@@ -26,6 +26,7 @@ from trioquorum.client.servers import (
     parse_chroot,
     parse_hosts as parse_hosts,
     shuffled,
+    unsplit,
 )
 from trioquorum.client.session import Dial, Observer, Session
 from trioquorum.client.tasks import beside
@@ -69,7 +70,7 @@ def use_members(session: Session, members: list[tuple[str, int]]) -> None:
     if (present.host, present.port) in members or session.dialer.remote in members:
         found = [Server(host, port) for host, port in members]
         wanted: list[Dial] = [*shuffled(found), *(each for each in session.dialer.given if each not in found)]
-        if set(wanted) != set(session.dialer.dials):
+        if set(wanted) != set(map(unsplit, session.dialer.dials)):
             session.dialer.set_dials(wanted)
 
 
@@ -225,8 +226,9 @@ def connect_tcp(
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
-            written in brackets. With a chroot, all paths are relative to that znode. With ``dns-srv://name/chroot``,
-            the servers are the SRV records of ``name``, which are looked up again if no server accepts the client.
+            written in brackets. If it has only one host name, each address of that name counts as a server. With a
+            chroot, all paths are relative to that znode. With ``dns-srv://name/chroot``, the servers are the SRV
+            records of ``name``, which are looked up again if no server accepts the client.
         session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
         request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
             session timeout.

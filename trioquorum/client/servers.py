@@ -7,7 +7,7 @@ from collections.abc import Callable, Hashable, Iterable
 from contextlib import nullcontext
 from functools import cached_property
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -19,6 +19,8 @@ from trioquorum.client.chroot import Chroot
 from trioquorum.client.host_addresses import REFRESH_AGE_S, FallbackGuard, HostAddresses
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import ConfigError
+
+T = TypeVar("T")
 
 CLIENT_PORT: Final = 2181
 PORT_MAX: Final = 0xFFFF
@@ -37,6 +39,8 @@ class Server(msgspec.Struct, frozen=True, dict=True):
     host: str
     port: int
     tls: ssl.SSLContext | None = None
+    turn: int | None = None
+    """The server's position among the addresses of ``host``, if it comes from ``split``."""
 
     async def __call__(self) -> ByteStream:
         """Open a connection. It needs a thread of AnyIO's pool only if ``tls`` is of a subclass of ``SSLContext``."""
@@ -47,12 +51,16 @@ class Server(msgspec.Struct, frozen=True, dict=True):
         return await self._open(None)
 
     async def _open(self, tls: ssl.SSLContext | None) -> ByteStream:
-        host = self._addresses
+        host = self.addresses
+        self._tried.clear()
         addresses, guard = ([str(ip_address(self.host))], None) if host is None else await host.resolve()
+        if host is not None and self.turn is not None:
+            addresses = host.rotate(addresses, self.turn)
+        tried = self._tried if len(addresses) > 1 and self.may_be_ensemble else {}
         streams: list[ByteStream] = []
         try:
             async with nullcontext() if guard is None else guard():
-                await _connect_any(addresses, self.port, streams)
+                await _connect_any(addresses, self.port, streams, tried)
                 if tls is not None:
                     streams[0] = await TLSStream.wrap(streams[0], hostname=self.host, ssl_context=tls)
             if guard is not None:
@@ -62,26 +70,57 @@ class Server(msgspec.Struct, frozen=True, dict=True):
             for unused in streams:
                 await anyio.aclose_forcefully(unused)  # noqa: ASYNC102 - it never waits
 
+    @property
+    def may_be_ensemble(self) -> bool:
+        """True if the host is a name whose addresses may belong to different servers."""
+        return self.addresses is not None and self.host.lower().rstrip(".") != "localhost"
+
+    def split(self) -> list["Server"]:
+        """Return one server for each last address of the host's preferred family, or one if no address is known.
+
+        The servers keep the host name, for TLS, and share its lookups. Each of them starts with a different address.
+        It continues with the others if TCP does not connect, because they may be further networks of one machine.
+        """
+        assert self.addresses is not None
+        servers = [Server(self.host, self.port, self.tls, turn) for turn in range(self.addresses.count_servers())]
+        for server in servers:
+            vars(server)["addresses"] = self.addresses
+        return servers
+
+    def describe_attempt(self) -> str:
+        """Return the server's name for a failure message, with the addresses last tried if the host has several."""
+        return f"{self} ({', '.join(self._tried)})" if self._tried else str(self)
+
     def refresh_addresses(self) -> None:
         """Resolve the host name in the background, unless that was done recently."""
-        if self._addresses is not None:
-            self._addresses.refresh()
+        if self.addresses is not None:
+            self.addresses.refresh()
 
     def require_lookup(self) -> None:
         """Make connections wait for DNS until the next ``refresh_addresses``, as those for a new session must."""
-        if self._addresses is not None:
-            self._addresses.require_lookup()
+        if self.addresses is not None:
+            self.addresses.require_lookup()
 
     @cached_property
-    def _addresses(self) -> HostAddresses | None:
+    def addresses(self) -> HostAddresses | None:
+        """The addresses of the host name, or None if the host is an IP address."""
         try:
             ip_address(self.host)
         except ValueError:
             return HostAddresses(self.host)
         return None
 
+    @cached_property
+    def _tried(self) -> dict[str, None]:
+        return {}  # an ordered set, because a probe may run beside an attempt
+
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def unsplit(dial: T) -> T | Server:
+    """Return a server equal to the one whose ``split`` has produced ``dial``. Any other dial is returned unchanged."""
+    return Server(dial.host, dial.port, dial.tls) if isinstance(dial, Server) and dial.turn is not None else dial
 
 
 async def keep_resolved(list_dials: Callable[[], Iterable[object]]) -> None:
@@ -101,8 +140,11 @@ def find_fallback_guard(stream: ByteStream) -> FallbackGuard | None:
     return _FALLBACK_GUARDS.get(stream) if is_hashable and stream in _FALLBACK_GUARDS else None
 
 
-async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream]) -> None:
-    """Try ``addresses`` until at least one stream has been added to ``streams``, or raise the last OSError."""
+async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream], tried: dict[str, None]) -> None:
+    """Try ``addresses`` until at least one stream has been added to ``streams``, or raise the last OSError.
+
+    Each address is added to ``tried`` when its attempt starts.
+    """
     errors: list[OSError] = []
 
     async def connect(address: str, failed: anyio.Event) -> None:
@@ -115,6 +157,7 @@ async def _connect_any(addresses: list[str], port: int, streams: list[ByteStream
 
     async with task_group() as tasks:
         for address in addresses:
+            tried[address] = None
             tasks.start_soon(connect, address, failed := anyio.Event())
             with anyio.move_on_after(NEXT_ADDRESS_DELAY_S):
                 await failed.wait()
