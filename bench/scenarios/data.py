@@ -29,7 +29,7 @@ from trioquorum.storage.disk import RealDisk
 from trioquorum.storage.snapshot_files import LOG, file_name, write_snapshot
 from trioquorum.storage.txn_log import TxnLog
 from trioquorum.tree.data_tree import DataTree
-from trioquorum.wire.records import Op
+from trioquorum.wire.records import OPEN_ACL_LIST, Op
 from trioquorum.wire.txn import CreateTxn, Txn, TxnHeader
 
 VALUE_BYTES: Final = 100
@@ -178,7 +178,8 @@ def fill(tree: DataTree, parents: int, children: int) -> None:
 
 
 def _create(zxid: int, path: str) -> bytes:
-    record = CreateTxn(path, b"%0*d" % (VALUE_BYTES, zxid), None, False, -1)
+    """Encode a create with the open ACL, as clients send it. A null ACL would miss the decoder's fast path."""
+    record = CreateTxn(path, b"%0*d" % (VALUE_BYTES, zxid), OPEN_ACL_LIST, False, -1)
     return Txn(TxnHeader(SESSION, zxid & 0x7FFFFFFF, zxid, TIME_MS, Op.CREATE), record).encode()
 
 
