@@ -13,7 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal
-from tests.storage.kit import Heard, content, create, creates, load
+from tests.storage.kit import Heard, content, create, creates, forget_base, load
 from trioquorum.client import Client
 from trioquorum.errors import DiskFailed, DiskFull, RequestFailed, StorageError
 from trioquorum.events import SlowFlush, TornTailCut
@@ -417,7 +417,7 @@ async def test_logged_zxid_matches_files(autojump_clock: MockClock) -> None:
                     await db.take_snapshot()
                 elif step == "truncate" and db.last_logged > 2:
                     db.fast_forward()
-                    await db.truncate(db.last_logged - 2)
+                    await forget_base(db).truncate(db.last_logged - 2)
                 elif step == "purge":
                     await db.purge(2)
                 seen.add(step)

@@ -49,8 +49,16 @@ def test_source_may_send_transactions_from_before_its_current_epoch():
     assert effects == ["Log 2.6", "Commit 2.6", "FlushLog", "SetCurrentEpoch 3", "Send ACK 3.0"]
 
 
-def test_receiver_that_needs_a_snapshot_reports_an_empty_log():
-    assert receive(start_transfer(2, needs_snapshot=True), "LEADERINFO:2.0") == ["Send ACKEPOCH 0 currentEpoch=-1"]
+def test_receiver_that_needs_a_snapshot_reports_no_log():
+    """A source whose own zxid is 0 would consider a receiver with zxid 0 up to date."""
+    assert receive(start_transfer(2, needs_snapshot=True), "LEADERINFO:2.0") == ["Send ACKEPOCH -1 currentEpoch=-1"]
+
+
+def test_receiver_that_needs_a_snapshot_refuses_a_shorter_history_of_its_epoch():
+    transfer = start_transfer(2, needs_snapshot=True)
+    receive(transfer, "LEADERINFO:2.0")
+    with pytest.raises(PeerProtocolError, match="has a shorter history"):
+        receive(transfer, "SNAP:2.1")
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from trioquorum.zab.standing import knowledge
 class HistoryTransfer:
     """Copies the history of voter ``source``, whose currentEpoch is ``source_epoch``.
 
-    The keyword arguments describe the receiver, as for ``Learner``. With ``needs_snapshot`` it reports zxid 0.
+    The keyword arguments describe the receiver, as for ``Learner``. With ``needs_snapshot`` it reports zxid −1.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class HistoryTransfer:
             # A newer epoch may have been promised to a leader that failed; that promise stays on disk.
             accepted_epoch=min(accepted_epoch, source_epoch),
             current_epoch=current_epoch,
-            last_zxid=0 if needs_snapshot else last_zxid,
+            last_zxid=-1 if needs_snapshot else last_zxid,
             config_version=config_version,
         )
         self._source = source

@@ -5,6 +5,7 @@ import trio
 
 from tests.protocol.recovery.disks import unchecked_ensemble
 from tests.storage.kit import E1, E2, directory, stream, tree_of
+from trioquorum.events import LogUnusable
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 from trioquorum.tree.data_tree import DataTree
@@ -28,7 +29,7 @@ def test_two_voters_of_three_serve_the_leaders_history(own_log, end, restarts):
     async def scenario():
         async with unchecked_ensemble() as ensemble:
             peers, reasons = ensemble.peers, []
-            ensemble.subscribe(lambda _, event: reasons.append(getattr(event, "reason", "")))
+            ensemble.subscribe(lambda _, event: isinstance(event, LogUnusable) and reasons.append(event.reason))
             peers[LEADER].disk = disk_with({end: expected}, epoch=3)  # It wins although its zxid is lower.
             peers[RECEIVER].disk = disk_with({0: DataTree()}, own_log, epoch=1)
             await ensemble.start(RECEIVER)

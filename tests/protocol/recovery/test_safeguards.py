@@ -178,7 +178,7 @@ SAFEGUARDS = {
         "== commands",
     ),
     # Snapshots
-    "a snapshot restarts when its term ends": Safeguard(
+    "a snapshot is discarded when its term ends": Safeguard(
         edit(Database._snapshot_check, "raise _Superseded", "pass"),
         on_mock_clock(snapshots.test_snapshot_that_outlasts_a_term_has_no_uncommitted_transaction),
         "half of an uncommitted multi",
