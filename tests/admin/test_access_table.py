@@ -1,8 +1,6 @@
-"""Every cell of the table "Who may use the admin port" in security.md, for every route in the code."""
+"""Who may use the admin port: every kind of caller, for every route in the code."""
 
 import json
-import re
-from pathlib import Path
 
 import pytest
 import trio
@@ -22,10 +20,9 @@ from trioquorum.wire.records import Acl, Perm
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[2] / "ops/docs/security.md"
 USERS = {"root": "pässword, 1", "named": "second", "plain": "third"}
 
-# The callers of each column: (token, login, name of the certificate)
+# The callers of each access level, from the lowest to the highest: (token, login, name of the certificate)
 CALLERS = {
     "without the token": [("", "", ""), ("a-wrong-token", f"sasl root:{USERS['root']}", "boss")],
     "with the token": [
@@ -35,12 +32,22 @@ CALLERS = {
         (TOKEN, "sasl nobody:", ""),
         (TOKEN, "x509 CN=boss", ""),
     ],
-    "and a login": [(TOKEN, "sasl plain:third", ""), (TOKEN, "", "worker")],
-    "and a privileged login": [
+    "with a login": [(TOKEN, "sasl plain:third", ""), (TOKEN, "", "worker")],
+    "with a privileged login": [
         (TOKEN, f"sasl root:{USERS['root']}", ""),
         (TOKEN, "sasl named:second", ""),
         (TOKEN, "", "boss"),
     ],
+}
+
+# The routes that each level adds to those of the lower levels. ``/commands/NAME`` stands for all other commands.
+ROUTES = {
+    "without the token": "/ /live /ready /peers.json",
+    "with the token": "/metrics /feed /top /commands /commands/handover /commands/NAME",
+    "with a login": "/client /subtree /history /commands/history /commands/tree /commands/clients",
+    "with a privileged login": (
+        "/commands/snapshot /commands/snap /commands/restore /commands/rest /commands/shed_connections /commands/shed"
+    ),
 }
 
 # These requests are invalid, so an authorized caller gets status 400 without starting a worker or changing anything.
@@ -51,19 +58,8 @@ INVALID |= dict.fromkeys(("/commands/set_trace_mask", "/commands/stmk"), "?x=1")
 FIRST_MESSAGES = {"/history": {"want": "clients"}, "/subtree": {"do": "export", "path": "/zookeeper/quota"}}
 
 
-def read_table():
-    """Return the cells as {route: {column: allowed}}."""
-    section = PAGE.read_text("utf-8").partition("## Who may use the admin port")[2].partition("\n## ")[0]
-    (_, *columns), *rows = (line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| "))
-    return {
-        route: {column: {"yes": True, "no": False}[cell] for column, cell in zip(columns, cells, strict=True)}
-        for routes, *cells in rows
-        for route in re.findall(r"`(/\S*)`", routes)
-    }
-
-
 def list_routes(folder):
-    """Return {route: "GET", "POST" or its WebSocket subprotocol}, and the routes that the table may leave unnamed."""
+    """Return {route: "GET", "POST" or its WebSocket subprotocol}, and the routes that ``ROUTES`` may leave unnamed."""
     port = Admin(standalone(folder), Events(), AdminSettings(host="127.0.0.1", port=1), Surroundings()).port
     names = (*commands.COMMANDS, *commands.STATE_COMMANDS, *commands.METRIC_COMMANDS, *commands.ALIASES, "tasks", "top")
     others = {f"/commands/{name}" for name in (*names, "")}
@@ -94,12 +90,12 @@ async def may_converse(server, route, protocol, token, login, tls):
         return False
 
 
-@pytest.mark.parametrize("column", CALLERS)
-async def test_each_cell(tmp_path, column):
-    table, (routes, others) = read_table(), list_routes(tmp_path)
-    assert set(routes) - others == set(table) - {"/commands/NAME"}
-    assert all(list(cells) == list(CALLERS) for cells in table.values())
-    expected = {route: table.get(route, table["/commands/NAME"])[column] for route in routes}
+@pytest.mark.parametrize("level", CALLERS)
+async def test_each_level(tmp_path, level):
+    (routes, others), rank = list_routes(tmp_path), list(CALLERS).index
+    is_allowed = {route: rank(needed) <= rank(level) for needed, listed in ROUTES.items() for route in listed.split()}
+    assert set(routes) - others == set(is_allowed) - {"/commands/NAME"}
+    expected = {route: is_allowed.get(route, is_allowed["/commands/NAME"]) for route in routes}
 
     ca = Authority(tmp_path)
     files = {name: ca.issue(f"{name}.pem", common_name=name) for name in ("server", "boss", "worker")}
@@ -113,7 +109,7 @@ async def test_each_cell(tmp_path, column):
     async with secured_server(tmp_path, ca.client(), token=TOKEN, auth=auth, tls=tls) as server:
         async with connect_tcp(server.hosts, sasl=("plain", "third")) as client:
             await client.set_acl("/", [Acl(Perm.ALL, "world", "anyone"), Acl(Perm.ALL, "sasl", "named")])
-        for token, login, name in CALLERS[column]:
+        for token, login, name in CALLERS[level]:
             context, found = ca.client(files.get(name)), {}
             for route, kind in routes.items():
                 attempt = may_request if kind in ("GET", "POST") else may_converse

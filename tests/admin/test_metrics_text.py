@@ -67,8 +67,6 @@ def test_promtool_accepts_alert_rules():
 # ----------------------------------------------------------------------------------------------------------------------
 # What other tools read is there, by their rules: Zabbix, telegraf, example alerts, dashboards.
 
-PAGE = (Path(__file__).parents[2] / "ops/docs/metrics.md").read_text()
-
 ZABBIX = (
     "server_state uptime version approximate_data_size max_file_descriptor_count open_file_descriptor_count"
     " outstanding_requests commit_count diff_count snap_count looking_count num_alive_connections global_sessions"
@@ -130,14 +128,25 @@ async def test_telegraf_parses_every_mntr_line(tmp_path):
     assert (fields["server_state"], fields["num_alive_connections"].isdecimal()) == ("standalone", True)
 
 
+NOT_EXPORTED = (
+    "jvm_* prep_* om_* *_session_queue* session_queues_* reads_* requests_* concurrent_* time_waiting_*"
+    " learner_handler_* outstanding_changes_* close_session_prep_time sync_processor_queue_size sync_process_time"
+    " local_write_committed_time_ms server_write_committed_time_ms *_commit_proc_* read_commitproc_time_ms"
+    " *_final_proc_* write_batch_* commit_process_time response_packet_* dead_watchers_* add_dead_watcher_stall_time"
+    " propagation_latency commit_propagation_latency proposal_latency proposal_ack_creation_latency read_per_namespace"
+    " write_per_namespace node_*_watch_count *_client_response_size ensemble_auth_* outstanding_tls_handshake"
+    " tls_handshake_exceeded connection_token_deficit_sum quit_leading_due_to_disloyal_voter unrecoverable_error_count"
+)
+"""Patterns for the metrics of ZooKeeper that trioquorum leaves out on purpose."""
+
+
 def excused(name):
-    """Return whether the manual lists the metric ``name`` as not exported."""
-    _, _, section = PAGE.partition("## Other tools")
-    patterns = re.findall(r"`([a-z_*]+)`", section)
+    """Return whether the metric ``name`` is left out on purpose."""
+    patterns = NOT_EXPORTED.split()
     return any(fnmatchcase(short, each) for each in patterns for short in (name, re.sub(r"_sum$", "", name)))
 
 
-async def test_third_party_metrics_are_exported_or_documented_as_missing(tmp_path):
+async def test_third_party_metrics_are_exported_or_left_out_on_purpose(tmp_path):
     async with server(tmp_path) as (hosts, ask), connect_tcp(hosts):
         there = set(re.findall(r"^(\w+)", (await ask("/metrics")).decode(), re.MULTILINE))
     asked = {*GUIDE.split(), *DASHBOARDS.split()}

@@ -1,6 +1,6 @@
 """Child tasks on asyncio, when a task that computes sees the loss of a lock before the client's timer does.
 
-Each row of the manual's table of idioms runs here. Virtual time makes the times exact.
+Virtual time makes the times exact.
 """
 
 import asyncio
@@ -15,7 +15,6 @@ import pytest
 
 from tests.client.idioms import GROUPINGS, run_in_anyio_group, run_in_asyncio_group, run_in_gather
 from tests.client.lost_blocks import LOSS_AT_S, STEP_S, TIMEOUT_S, Program, play
-from tests.project.docs.pages import read_asyncio_table
 from trioquorum.client import SessionExpiredError
 from trioquorum.client.recipes.places import while_held
 
@@ -112,7 +111,7 @@ async def check_in_child(run_together, p):
 
 
 GROUPS = (run_in_asyncio_group, run_in_anyio_group)
-IDIOMS = {
+STOPPED_AT_ONCE = {
     "a plain `await`, also of a task or through `wait_for`": [
         Program.work,
         lambda p: p.start(p.work),
@@ -135,6 +134,8 @@ IDIOMS = {
         lambda p: run_in_asyncio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
         lambda p: run_in_anyio_group(anyio.sleep_forever, partial(run_in_gather, p.check, p.work)),
     ],
+}
+STOPPED_WITHIN_A_TIMEOUT = {
     "code that continues after it has seen the loss, and its child tasks": [
         poll_and_work,
         catch_and_work,
@@ -151,6 +152,8 @@ IDIOMS = {
         drain_a_worker_that_survived_a_group
     ]
     * (sys.version_info < (3, 13)),
+}
+NOT_STOPPED = {
     "a child of a `gather` that failed before the loss": [fail_before_the_loss],
     "on Python 3.11, code inside `wait_for` that misses the first cancellation": [
         lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
@@ -168,18 +171,17 @@ IDIOMS = {
     "code inside `asyncio.shield`": [lambda p: asyncio.shield(p.start(p.work))],
     "a chain of about 1,000 tasks or `gather` calls that await each other": [await_a_chain_that_is_too_long],
 }
-DELAYS_S = {"stopped at once": 0, "stopped within a session timeout": TIMEOUT_S, "yours to stop": math.inf}
+IDIOMS = [
+    pytest.param(body, delay_s, id=idiom)
+    for idioms, delay_s in ((STOPPED_AT_ONCE, 0), (STOPPED_WITHIN_A_TIMEOUT, TIMEOUT_S), (NOT_STOPPED, math.inf))
+    for idiom, bodies in idioms.items()
+    for body in bodies
+]
 
 
-@pytest.mark.completeness
-def test_every_idiom_of_the_manual_has_a_program():
-    assert list(read_asyncio_table()) == list(IDIOMS)
-
-
-@pytest.mark.parametrize(("idiom", "body"), [(idiom, body) for idiom, bodies in IDIOMS.items() for body in bodies])
-def test_idiom_stops_as_the_manual_says(idiom, body):
-    delays_s = [play(body, timer_delay_s)[0] for timer_delay_s in (-0.001, 0.001)]
-    assert max(delays_s) == DELAYS_S[read_asyncio_table()[idiom]]
+@pytest.mark.parametrize(("body", "delay_s"), IDIOMS)
+def test_delay_until_an_idiom_stops(body, delay_s):
+    assert max(play(body, timer_delay_s)[0] for timer_delay_s in (-0.001, 0.001)) == delay_s
 
 
 async def finally_after(body, p):

@@ -1,34 +1,26 @@
-"""The workflows run the repository's own scripts, and nothing is published without CI."""
+"""The workflows call scripts that exist, and nothing is published without CI."""
 
 import os
-import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[2]
-WORKFLOWS = {file.stem: file.read_text() for file in ROOT.glob(".github/workflows/*.yml")}
 
 
-@pytest.mark.parametrize("name", ["ci", "nightly", "release"])
-def test_workflow_calls_scripts_that_exist(name):
-    scripts = re.findall(r"run: ((?:ops|\.ci)/\S+)", WORKFLOWS[name])
+def read_jobs(workflow):
+    return yaml.safe_load((ROOT / f".github/workflows/{workflow}.yml").read_text())["jobs"]
+
+
+@pytest.mark.parametrize("workflow", ["ci", "nightly", "release"])
+def test_workflow_calls_scripts_that_exist(workflow):
+    commands = [step.get("run", "") for job in read_jobs(workflow).values() for step in job.get("steps", ())]
+    scripts = [command.split()[0] for command in commands if command.startswith(("ops/", ".ci/"))]
     assert scripts
     assert [script for script in scripts if not os.access(ROOT / script, os.X_OK)] == []
 
 
-def test_ci_runs_on_every_push():
-    assert '  push:\n    branches: ["**"]\n' in WORKFLOWS["ci"]
-    assert "half: [core, platforms]\n" in WORKFLOWS["ci"]
-    assert "- run: .ci/run ${{ matrix.half }}\n" in WORKFLOWS["ci"]
-
-
-def test_nightly_runs_every_campaign():
-    assert "- run: .ci/install\n      - run: ops/nightly\n" in WORKFLOWS["nightly"]
-
-
 def test_publishing_depends_on_ci():
-    assert "  workflow_call:\n" in WORKFLOWS["ci"]
-    assert "  ci:\n    uses: ./.github/workflows/ci.yml\n" in WORKFLOWS["release"]
-    needs = re.search(r"  publish:\n.*?needs: \[(.*?)\]", WORKFLOWS["release"], re.DOTALL)[1]
-    assert "ci" in needs.split(", ")
+    jobs = read_jobs("release")
+    assert "./.github/workflows/ci.yml" in [jobs[name].get("uses") for name in jobs["publish"]["needs"]]

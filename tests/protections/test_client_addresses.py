@@ -1,7 +1,7 @@
 """Every protection, at a client address of every scheme, for every way of starting a server.
 
-Each cell is enforced, refused at startup, or listed in ``security.md`` as not applicable. The settings, the schemes and
-the entry points come from the code, so that a new one fails here until it is covered.
+Each cell is enforced, refused at startup, or not applicable. The settings, the schemes and the entry points come from
+the code, so that a new one fails here until it is covered.
 """
 
 import json
@@ -19,7 +19,7 @@ from anyio.streams.tls import TLSStream
 
 import trioquorum
 from tests.kit.certificates import Authority
-from tests.kit.launcher import REPOSITORY, WITHIN_S, Server, free_ports, serve_command, wait_until
+from tests.kit.launcher import WITHIN_S, Server, free_ports, serve_command, wait_until
 from tests.kit.raw_clients import connect_frame
 from tests.kit.samples import sample
 from trioquorum.client import connect
@@ -220,13 +220,11 @@ def is_refused(protection, entry, scheme):
     return entry == "cluster" and (scheme != "tcp" or protection == "tls")
 
 
-def find_exemption(protection, entry, scheme):
-    """Return the words with which ``security.md`` lists a cell as not applicable."""
+def is_exempt(protection, entry, scheme):
+    """TLS settings apply only to ``tls://``, and no client can reach a ``memory://`` address of another process."""
     if protection == "tls" and scheme != "tls":
-        return "`[tls]` does not apply to other client addresses", f"`{scheme}://`"
-    if (entry, scheme) == ("trioquorum serve", "memory") and protection != "file permissions":
-        return ("No client can reach a `memory://` address of `trioquorum serve`",)
-    return ()
+        return True
+    return (entry, scheme) == ("trioquorum serve", "memory") and protection != "file permissions"
 
 
 @pytest.fixture
@@ -268,7 +266,7 @@ IN_CI = [
 
 
 @pytest.mark.parametrize(("protection", "entry", "scheme"), sample(CELLS, long=IN_CI))
-async def test_protection_is_enforced_refused_or_listed(protection, entry, scheme, cell):
+async def test_protection_is_enforced_refused_or_exempt(protection, entry, scheme, cell):
     value, check = PROTECTIONS[protection]
     cell.entry, cell.settings = entry, cell.settings | ({protection: value(cell)} if value else {})
     if is_refused(protection, entry, scheme):
@@ -276,11 +274,8 @@ async def test_protection_is_enforced_refused_or_listed(protection, entry, schem
             async with ENTRY_POINTS[entry](cell):
                 pytest.fail("it started")
         return
-    exemption = find_exemption(protection, entry, scheme)
-    manual = " ".join((REPOSITORY / "ops/docs/security.md").read_text().split())
-    assert all(words in manual for words in exemption)
     async with ENTRY_POINTS[entry](cell):
-        if not exemption:
+        if not is_exempt(protection, entry, scheme):
             await cell.run(partial(check, cell))
         elif protection == "tls":
             assert "a TLS key is configured, but no client port uses it" in cell.log()

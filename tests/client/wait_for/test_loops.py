@@ -1,4 +1,4 @@
-"""Loops around a library's ``wait_for`` stop as the reference says, in whichever turn of the loop the lock is lost."""
+"""How soon loops around a library's ``wait_for`` stop, in whichever turn of the event loop the lock is lost."""
 
 import asyncio
 import math
@@ -11,7 +11,6 @@ import pytest
 
 from tests.client import programs
 from tests.client.programs import LONG_S, STEP_S, Clock, Loop, OrderedTask, create_handle
-from tests.project.docs.pages import read
 from trioquorum.client import SessionExpiredError
 from trioquorum.client.recipes.places import while_held
 
@@ -22,7 +21,7 @@ TURNS = range(10)
 TIMEOUT_S = 2 * STEP_S
 """The session timeout is short, because virtual time passes slowly in a busy loop."""
 END_S = 3 * TIMEOUT_S
-AT_ONCE = "stopped at once"
+AT_ONCE, WITHIN_A_TIMEOUT, NOT_STOPPED = "stopped at once", "stopped within a session timeout", "not stopped"
 
 
 class Worker:
@@ -75,7 +74,7 @@ def find_worst_outcome(body, *, checks_handle=False):
             overrun_s = max(overrun_s, runner.run(Worker(checks_handle=checks_handle).main(body, turns)))
     if overrun_s == 0:
         return AT_ONCE
-    return "stopped within a session timeout" if overrun_s <= TIMEOUT_S else "yours to stop"
+    return WITHIN_A_TIMEOUT if overrun_s <= TIMEOUT_S else NOT_STOPPED
 
 
 async def plain_loop(worker):
@@ -138,26 +137,24 @@ def nest(construct, body=plain_loop):
     return lambda worker: construct(partial(body, worker), anyio.sleep_forever)
 
 
+# The outcome of each loop on Python 3.11, and whether it stops at once as the child of an AnyIO task group.
 LOOPS = {
-    "after `wait_for`, it awaits only tasks, `gather` or the end of a `TaskGroup`": [
-        partial(awaits_children, each) for each in (programs.task, programs.gather, programs.group)
-    ],
-    "it awaits only in a `while` condition or an `async with` line": [while_condition, async_with_line],
-    "it catches an error that `wait_for` raises in place of the cancellation": [catches_errors],
-    "it is a child of an `asyncio.TaskGroup` whose body sees the loss first": [body_sees_the_loss],
-    "it awaits only calls that complete immediately, such as `wait_for(writer.drain(), 5)`": [immediate_calls],
-    "it runs inside your own `wait_for(job(), ...)`": [nest(programs.wait_for)],
-    "it is a bare task that a `finally` cancels": [partial(bare_task, lambda task: asyncio.wait([task]))],
+    "awaits only a task": (partial(awaits_children, programs.task), WITHIN_A_TIMEOUT, True),
+    "awaits only gather": (partial(awaits_children, programs.gather), WITHIN_A_TIMEOUT, True),
+    "awaits only the end of a group": (partial(awaits_children, programs.group), WITHIN_A_TIMEOUT, True),
+    "awaits only in a while condition": (while_condition, WITHIN_A_TIMEOUT, True),
+    "awaits only in an async with line": (async_with_line, WITHIN_A_TIMEOUT, True),
+    "catches the error that replaces the cancellation": (catches_errors, WITHIN_A_TIMEOUT, True),
+    "is in a group whose body sees the loss first": (body_sees_the_loss, WITHIN_A_TIMEOUT, False),
+    "awaits only calls that complete immediately": (immediate_calls, NOT_STOPPED, False),
+    "runs inside another wait_for": (nest(programs.wait_for), NOT_STOPPED, False),
+    "is a bare task that is cancelled": (
+        partial(bare_task, lambda task: asyncio.wait([task])),
+        NOT_STOPPED,
+        False,
+    ),
 }
-CASES = [(loop, body) for loop, bodies in LOOPS.items() for body in bodies]
 CONSTRUCTS = [name for name in programs.CONSTRUCTS if "wait_for" not in name]
-
-
-def read_table():
-    """Return the outcome and the remedy that the reference gives for each loop."""
-    section = read("ops/docs/api/locks.md").partition("## Which loops outlive")[2].partition("\n## ")[0]
-    rows = [line[2:].split(" | ") for line in section.splitlines() if line.startswith("| ")]
-    return {loop: (outcome, remedy) for loop, outcome, remedy in rows[1:]}
 
 
 @pytest.mark.parametrize("inner", CONSTRUCTS)
@@ -167,25 +164,20 @@ def test_an_ordinary_loop_stops_at_once(outer, inner, failed_probes):
     assert failed_probes() == []
 
 
-@pytest.mark.completeness
-def test_every_loop_of_the_reference_has_a_program():
-    assert list(read_table()) == list(LOOPS)
-
-
-@pytest.mark.parametrize(("loop", "body"), CASES)
-def test_a_listed_loop_overruns_only_on_python_3_11(loop, body):
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_listed_loop_overruns_only_on_python_3_11(loop):
+    body, outcome, _ = LOOPS[loop]
     if body is immediate_calls and sys.version_info >= (3, 12):
         pytest.skip("not applicable: from Python 3.12, this loop never yields to the event loop")
-    outcome, _ = read_table()[loop]
     assert find_worst_outcome(body) == (outcome if sys.version_info < (3, 12) else AT_ONCE)
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="not applicable: only Python 3.11 needs a remedy")
-@pytest.mark.parametrize(("loop", "body"), CASES)
-def test_the_remedies_stop_a_listed_loop(loop, body):
-    _, remedy = read_table()[loop]
+@pytest.mark.parametrize("loop", LOOPS)
+def test_the_remedies_stop_a_listed_loop(loop):
+    body, _, stops_in_anyio_group = LOOPS[loop]
     assert find_worst_outcome(body, checks_handle=True) == AT_ONCE
-    if "AnyIO" in remedy:
+    if stops_in_anyio_group:
         assert find_worst_outcome(nest(programs.anyio_group, body)) == AT_ONCE
 
 

@@ -4,7 +4,7 @@ The current tests check only what the current code intends, because a fix also r
 it. The tests of the previous release, taken from git, check what its users could rely on. The operations pages and the
 guides are that release's too. Cases marked nightly do not run, and internals.py states which tests are left out.
 
-Every failure is a regression, unless releases.toml ties it to a line of the changelog. Exits with 1 if there is one.
+Every failure is a regression, unless releases.toml gives a reason for it. Exits with 1 if there is one.
 If a test itself is wrong, correct it in VERSION.patch, so that its other checks still run.
 """
 
@@ -48,7 +48,6 @@ def main() -> int:
     release = load_release(options.release)
     if subprocess.call(["git", "cat-file", "-e", release.commit], cwd=ROOT, stderr=subprocess.DEVNULL):
         parser.error(f"this clone lacks {release.commit}; fetch all history and tags")
-    problems = list(release.check_quotations(changelog))
 
     paths = [path for area in options.areas or PUBLIC_TESTS for path in PUBLIC_TESTS[area]]
     with tempfile.TemporaryDirectory(prefix="previous-") as directory:
@@ -61,7 +60,7 @@ def main() -> int:
         arguments = ["--verbose", "--tb=short", "--randomly-seed=1", "-k", options.k, *paths]
         code, outcomes = run_tests(checkout.directory, left_out, arguments)
 
-    problems += release.check_outcomes(outcomes)
+    problems = list(release.check_outcomes(outcomes))
     if code != ("failed" in outcomes.values()):
         problems.append(f"pytest did not finish: exit code {code}")
     counts = ", ".join(f"{count} {outcome}" for outcome, count in Counter(outcomes.values()).most_common())

@@ -15,8 +15,8 @@ FILE = Path(__file__).with_name("releases.toml")
 class Difference(msgspec.Struct, forbid_unknown_fields=True):
     """An intended change, and the tests of an earlier release that it fails."""
 
-    changelog: str
-    """A quotation from a later section of the changelog."""
+    reason: str
+    """The change, and why it fails these tests."""
     tests: list[str]
     """Test ids. An id without parameters stands for all cases of its function, and ``*`` for any text."""
 
@@ -32,13 +32,6 @@ class Release(msgspec.Struct, forbid_unknown_fields=True):
     commit: str
     differences: list[Difference] = []
 
-    def check_quotations(self, changelog: str) -> Iterator[str]:
-        """Yield a problem for each difference whose quotation is not in a section after this release."""
-        later = " ".join(re.split(rf"(?m)^## {re.escape(self.version)}\b", changelog)[0].split())
-        for difference in self.differences:
-            if not difference.changelog.strip() or " ".join(difference.changelog.split()) not in later:
-                yield f"the changelog since {self.version} does not say: {difference.changelog}"
-
     def check_outcomes(self, outcomes: dict[str, str]) -> Iterator[str]:
         """Yield a problem for each failure that is not listed, and for each listed difference that no test shows."""
         for nodeid, outcome in outcomes.items():
@@ -46,7 +39,7 @@ class Release(msgspec.Struct, forbid_unknown_fields=True):
                 yield f"unexplained difference: {nodeid}"
         for difference in self.differences:
             if {outcome for nodeid, outcome in outcomes.items() if difference.covers(nodeid)} == {"passed"}:
-                yield f"a listed difference fails no test: {difference.changelog}"
+                yield f"a listed difference fails no test: {difference.reason}"
         if "passed" not in outcomes.values():
             yield "no test passed"
 

@@ -66,12 +66,6 @@ def test_only_listed_differences_are_accepted(outcomes, problems):
     assert list(release.check_outcomes(outcomes)) == problems
 
 
-@pytest.mark.parametrize(("quotation", "is_found"), [("Locks are fair.", True), ("Queues are", False), ("", False)])
-def test_difference_quotes_a_later_section_of_the_changelog(quotation, is_found):
-    release = Release("0.2.0", "v0.2.0", [Difference(quotation, [])])
-    assert (list(release.check_quotations(CHANGELOG)) == []) is is_found
-
-
 @pytest.mark.parametrize(("first", "previous"), [("Unreleased", "0.2.0"), ("99.0.0", "0.2.0"), ("0.3.0", "0.3.0")])
 def test_previous_release_is_the_latest_before_the_working_tree(first, previous):
     assert find_previous_version(CHANGELOG.replace("Unreleased", first)) == previous

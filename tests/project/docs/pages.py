@@ -58,10 +58,3 @@ def normalize(output):
     for pattern, name in VARYING:
         output = re.sub(pattern, name, output)
     return output.strip()
-
-
-def read_asyncio_table():
-    """Return what the manual promises for each asyncio idiom after a lost lock."""
-    section = read("ops/docs/api/locks.md").partition("## What stops on asyncio")[2].partition("\n## ")[0]
-    rows = [line[2:].split(" | ") for line in section.splitlines() if line.startswith("| ")]
-    return {idiom: result for idiom, result, _ in rows[1:]}

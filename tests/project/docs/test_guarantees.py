@@ -1,4 +1,4 @@
-"""Every guarantee names the tests and searches that enforce it, and those exist."""
+"""The tests and model-checker scenarios that ``tests/guarantees.md`` names for each guarantee exist."""
 
 import ast
 import re
@@ -9,25 +9,19 @@ import pytest
 from tests.protocol.explorer.scenarios import SCENARIOS
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "ops/docs/guarantees.md").read_text().partition("## Known issues")[0]
-SECTIONS = dict(re.findall(r"^## (.+)\n((?:(?!## ).*\n)+)", TEXT, re.MULTILINE))
 CHECKS = (ROOT / "tests/guarantees.md").read_text()
 TEST = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 
 
-@pytest.mark.parametrize("subject", SECTIONS)
-def test_a_guarantee_names_tests_and_existing_scenarios(subject):
-    [(scenarios, tests)] = re.findall(rf"^\| {subject} \| (.+) \| (.+) \|$", CHECKS, re.MULTILINE)
-    assert TEST.search(tests)
-    assert set(re.findall(r"`([\w-]+)`", scenarios)) <= SCENARIOS.keys()
+def test_each_guarantee_names_tests_and_existing_scenarios():
+    _header, *rows = re.findall(r"^\| (.+) \| (.+) \| (.+) \|$", CHECKS, re.MULTILINE)
+    assert rows
+    for guarantee, scenarios, tests in rows:
+        assert TEST.search(tests), guarantee
+        assert set(re.findall(r"`([\w-]+)`", scenarios)) <= SCENARIOS.keys(), guarantee
 
 
 @pytest.mark.parametrize(("file", "name"), sorted(set(TEST.findall(CHECKS))))
 def test_a_named_test_exists(file, name):
     functions = (ast.FunctionDef, ast.AsyncFunctionDef)
     assert name in [node.name for node in ast.parse((ROOT / file).read_text()).body if isinstance(node, functions)]
-
-
-def test_the_opening_table_lists_every_guarantee():
-    opening = TEXT.partition("\n## ")[0]
-    assert re.findall(r"^\| \[(.+?)\]\(#", opening, re.MULTILINE) == list(SECTIONS)

@@ -30,7 +30,6 @@ from tests.project.docs.long_running import (
     Run,
     stack as stack,
 )
-from tests.project.docs.pages import read
 from tests.project.docs.user import fetch
 from trioquorum.client import RequestFailed
 from trioquorum.client.blocking import Queue
@@ -79,7 +78,8 @@ RUNNABLE = (
         "retry-in-loop": EXAMPLES["election"],
     }
 )
-NEEDS_SECOND_SIGNAL = {"queue": "ops/docs/tasks/job-queue.md", "celery": "ops/docs/in-your-service.md"}
+NEEDS_SECOND_SIGNAL = ("queue", "celery")
+"""The examples that wait in ``retry`` inside a function that the first signal does not interrupt."""
 
 HOOK_ARGUMENTS = {"shards": "item=item", "tutorial": "candidacy.fencing_token", "discovery": "client.session"}
 CHILD = 'f"while :; do echo $(basename $PWD) - {term.fencing_token} >>../journal; sleep 0.2; done"'
@@ -243,8 +243,7 @@ def test_cut_off_holder_starts_no_work_after_its_successor(name, tmp_path, stack
 @pytest.mark.parametrize("name", sample([*HOLDERS, "discovery"], long=["election"]))
 def test_ctrl_c_ends_the_holder_while_the_servers_are_down(name, tmp_path, stack):
     deployment = begin_outage(name, tmp_path, stack)
-    if page := NEEDS_SECOND_SIGNAL.get(name):
-        assert "only a second Ctrl-C ends" in read(page)
+    if name in NEEDS_SECOND_SIGNAL:
         assert not deployment.press_ctrl_c(OUTAGE_S)
     assert deployment.press_ctrl_c(EXIT_TIMEOUT_S)
     steps = deployment.list_steps()

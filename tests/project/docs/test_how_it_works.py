@@ -9,7 +9,7 @@ import pytest
 
 from tests.kit.launcher import free_ports
 from tests.kit.processes import Ensemble
-from tests.project.docs.pages import blocks
+from tests.project.docs.pages import all_blocks, blocks
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = ROOT / "trioquorum"
@@ -17,17 +17,13 @@ PAGE = (ROOT / "ops/docs/how-it-works.md").read_text()
 COLLAPSED = " …"
 
 
-def section(title):
-    return PAGE.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-
-
 def test_every_package_has_one_row():
-    listed = re.findall(r"^\| `(\w+)/` \|", section("Packages"), re.MULTILINE)
+    listed = re.findall(r"^\| `(\w+)/` \|", PAGE, re.MULTILINE)
     assert sorted(listed) == sorted(file.parent.name for file in PACKAGE.glob("*/__init__.py"))
 
 
 def class_rows():
-    rows = re.findall(r"^\| (`.*?) \| (`.*?) \|", section("If you know ZooKeeper's code"), re.MULTILINE)
+    rows = re.findall(r"^\| (`[A-Z][^|]*) \| (`[^|]*) \|$", PAGE, re.MULTILINE)
     return [(re.findall(r"`(\w+)`", names), re.findall(r"`(.*?)`", files)) for names, files in rows]
 
 
@@ -55,7 +51,8 @@ def parse_drawing(drawing):
 
 def drawn_tasks(role):
     """Return the paths in the drawing that apply to ``role``, and those whose descendants it leaves out."""
-    every = parse_drawing(section("The tasks of a peer").split("```\n")[1])
+    (drawing,) = (text for _, text in all_blocks("ops/docs/how-it-works.md") if "role: LEADING" in text)
+    every = parse_drawing(drawing)
     own = {path for path in every if all(name == role or not name.startswith("role: ") for name in path)}
     plain = {path: tuple(name.removesuffix(COLLAPSED) for name in path) for path in own}
     return set(plain.values()), {plain[path] for path in own if path[-1].endswith(COLLAPSED)}
