@@ -7,8 +7,8 @@
 3. The holder's calls on the lock's own client fail only once the znode is gone; until then nobody else can have the
    lock. Inside a block they fail until it ends, and calls through other clients fail as soon as the handle is lost. An
    ``acquire`` has no visible end, so its calls fail for one session timeout from the first report. A refused call is
-   such a report. A ``retry`` that began before the end of that timeout is refused until its function returns,
-   releases the lock, or tries to acquire it again.
+   such a report. If a ``retry`` began before the end of that timeout, its writes other than ``ensure`` fail until its
+   function returns, releases the lock, or tries to acquire it again.
 
 Both clients follow them, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no rule.
 
@@ -65,6 +65,8 @@ class Hold:
         self.claim: tuple[object, Claim] | None = None
         """The identity of the lock object through which ``release`` can end the hold, and its claim there."""
         self.is_semaphore_lease = False
+        self.unique_path = ""
+        """The znode's server-side path, if no later holder can create a znode there; otherwise empty."""
         self.users: set[object] = set()
         """One token for each task or thread that works under the hold. Any thread may add and remove its own."""
         self.executor_calls: set[object] = set()

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 
 from trioquorum.client.chroot import NO_CHROOT, Chroot
 from trioquorum.client.core import Decode, error_code, noop, nothing
+from trioquorum.client.loss import Hold
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import (
     Acl,
@@ -29,6 +30,9 @@ from trioquorum.wire.records import (
     Stat,
     StatResponse,
 )
+
+if TYPE_CHECKING:  # The recipes import this module.
+    from trioquorum.client.recipes.handles import LockHandle
 
 OPEN_ACL: tuple[Acl, ...] = (Acl(Perm.ALL, "world", "anyone"),)
 
@@ -78,6 +82,8 @@ class Transaction:
         self._chroot = chroot
         self._parts: list[bytes] = []
         self._paths: list[str] = []
+        self._lock_checks: dict[int, str] = {}
+        """The handle's path for each ``check_lock``, by the index of its operation."""
 
     async def __aenter__(self) -> Self:
         """Return the transaction, to collect operations in the block."""
@@ -120,6 +126,31 @@ class Transaction:
         full = self._server_path(path)
         return self._add(full, Op.CHECK, PathVersionRequest(full, version).encode())
 
+    def check_lock(self, handle: LockHandle) -> Self:
+        """Add a check that ``handle`` still holds its lock, semaphore lease, leadership or partition item.
+
+        The servers apply the transaction only while the holder's znode exists, so it cannot overwrite the next holder's
+        data, however late it arrives. If the znode is gone, ``commit`` raises ``SessionExpiredError``. After a retry,
+        that error does not say whether an earlier attempt was applied.
+
+        Any thread, task or client of the same ensemble may send the check, if it may read the holder's znode. Like
+        every operation, the check has an entry in the results, which is None.
+
+        Raises:
+            TypeError: ``handle`` is not a ``LockHandle``.
+            ValueError: ``handle`` is a pickled copy, or belongs to a queue entry, whose next consumer reuses its znode.
+        """
+        hold = getattr(handle, "_hold", NotImplemented)
+        if not isinstance(hold, Hold | None):
+            advice = "pass the result of acquire(), of the lock's `with` statement, or of current_lock()"
+            raise TypeError(f"check_lock needs a LockHandle, not {handle!r}; {advice}")
+        if hold is None:
+            raise ValueError(f"cannot check {handle!r}, because it is a copy; pass the holder's own handle")
+        if not hold.unique_path:
+            raise ValueError(f"cannot check the queue entry {handle.path}, because its next consumer reuses that znode")
+        self._lock_checks[len(self._paths)] = handle.path
+        return self._add(hold.unique_path, Op.CHECK, PathVersionRequest(hold.unique_path, -1).encode())
+
     def _server_path(self, path: str, *, numbered: bool = False) -> str:
         """Return the server-side path. Without a chroot the server validates it and names the failing operation."""
         return self._chroot.full(path, numbered=numbered) if self._chroot.path else path
@@ -134,12 +165,17 @@ class Transaction:
 
         Raises:
             TransactionFailed: the transaction was rolled back; the error says which operation failed and why.
+            SessionExpiredError: a ``check_lock`` failed, so the transaction was rolled back.
             RequestFailed: as for every request.
         """
         outcome = await self._send(b"".join((*self._parts, END)))
         codes = [result for result in outcome if isinstance(result, Code)]
         if any(code is not Code.OK for code in codes):
-            raise TransactionFailed(codes, self._paths)
+            error = TransactionFailed(codes, self._paths)
+            if error.code is Code.NONODE and error.at in self._lock_checks:
+                reason = "no longer held: its znode is gone"
+                raise RequestFailed(Code.SESSIONEXPIRED, self._lock_checks[error.at], reason)
+            raise error
         results = (result for result in outcome if not isinstance(result, Code))
         return [self._chroot.inside(result) if isinstance(result, str) else result for result in results]
 

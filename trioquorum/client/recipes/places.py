@@ -46,6 +46,7 @@ async def place_at(session: Client, path: str) -> LockHandle:
     place = LockHandle(path, 0)
     place._hold = hold = Hold(session.shared_session.lease)
     hold.listeners.append(place._lost.set)
+    hold.unique_path = session._chroot.full(path)
 
     async def watch() -> Stat | None:
         stat = await retry_call(partial(session.exists, path, on_event))
