@@ -53,18 +53,18 @@ class _Recipe(Generic[R]):
             return created[1]
         return thread.call(partial(self._get_or_create, thread))
 
-    def _run(self, call: Callable[[R], Awaitable[T]]) -> T:
+    def _run(self, call: Callable[[R], Awaitable[T]], *, is_write: bool = True) -> T:
         thread = self._shared.running()
-        return thread.run(partial(call, self._recipe_for_thread(thread)))
+        return thread.run(partial(call, self._recipe_for_thread(thread)), is_write=is_write)
 
 
 def _wrap_recipe_method(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, is_write: bool = True
 ) -> Callable[Concatenate[Any, P], T]:
-    """Wrap an async method of a recipe."""
+    """Wrap an async method of a recipe. Pass ``is_write=False`` if the method only reads."""
 
     def call(self: _Recipe[Any], /, *args: Any, **options: Any) -> T:
-        return self._run(lambda recipe: method(recipe, *args, **options))
+        return self._run(lambda recipe: method(recipe, *args, **options), is_write=is_write)
 
     return cast("Callable[Concatenate[Any, P], T]", update_wrapper(call, method))
 
@@ -103,15 +103,18 @@ def _wait_for(thread: ClientThread, event: Callable[[], Awaitable[object]], time
             return True
         return False
 
-    return thread.run(wait)
+    return thread.run(wait, is_write=False)
 
 
 class _BackgroundActivity(Generic[B]):
     """An ``Activity`` that runs a background recipe; ``begin`` starts it in the client's thread."""
 
-    def __init__(self, recipe: B, begin: Callable[[], Awaitable[object]] | None = None) -> None:
+    def __init__(
+        self, recipe: B, begin: Callable[[], Awaitable[object]] | None = None, *, is_write: bool = True
+    ) -> None:
         self.recipe = recipe
         self._begin = begin
+        self._is_write = is_write
 
     async def _begin_unless_closed(self) -> None:
         if self._begin is not None and not self.recipe._closed:
@@ -119,7 +122,7 @@ class _BackgroundActivity(Generic[B]):
 
     def start(self) -> B:
         if self._begin is not None:
-            self.recipe._thread.run(self._begin_unless_closed)
+            self.recipe._thread.run(self._begin_unless_closed, is_write=self._is_write)
         return self.recipe
 
     def start_detached(self) -> B:
@@ -186,7 +189,7 @@ class _BackgroundRecipe(InterruptSafeContext[Any], Generic[L]):
         """
         real = self._current()
         if timeout is not None and timeout <= 0:
-            return self._thread.run(real._poll_change)
+            return self._thread.run(real._poll_change, is_write=False)
         return _wait_for(self._thread, real._next_change, timeout)
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ class Tree(_BackgroundRecipe[recipes.TreeCache]):
             self._activity(wait=wait).start_detached()
 
     def _activity(self, *, wait: bool) -> _BackgroundActivity[Tree]:
-        return _BackgroundActivity(self, partial(self._async_recipe.start, wait=wait))
+        return _BackgroundActivity(self, partial(self._async_recipe.start, wait=wait), is_write=False)
 
     def _current(self) -> recipes.TreeCache:
         if self._thread.pid != os.getpid() and not self._closed:
@@ -220,7 +220,7 @@ class Counter(_Recipe[recipes.Counter[Number]]):
 
     def value(self, *, timeout: float | None = None) -> Number:
         """Read the current value."""
-        return self._run(lambda counter: counter.value(timeout=timeout))
+        return self._run(lambda counter: counter.value(timeout=timeout), is_write=False)
 
     def add(self, change: Number, *, timeout: float | None = None) -> Number:
         """Add ``change`` atomically, and return the new value. Raises ``ConnectionLoss`` if the outcome is unknown."""

@@ -192,7 +192,7 @@ class Lock(_Lockable[recipes.Lock, LockHandle]):
     ) -> None:
         super().__init__(client, lambda it: recipes.Lock(it, path, identifier, timeout=timeout, names=names), _handle)
 
-    contenders = _wrap_recipe_method(recipes.Lock.contenders)
+    contenders = _wrap_recipe_method(recipes.Lock.contenders, is_write=False)
 
 
 class MultiLock(_Lockable[recipes.MultiLock, dict[str, LockHandle]]):
@@ -231,7 +231,7 @@ class ReadWriteLock(_Recipe[recipes.ReadWriteLock]):
 
     reading = _wrap_context_manager(recipes.ReadWriteLock.reading, _handle)
     writing = _wrap_context_manager(recipes.ReadWriteLock.writing, _handle)
-    contenders = _wrap_recipe_method(recipes.ReadWriteLock.contenders)
+    contenders = _wrap_recipe_method(recipes.ReadWriteLock.contenders, is_write=False)
 
 
 class Semaphore(_Lockable[recipes.Semaphore, LockHandle]):
@@ -255,4 +255,4 @@ class Semaphore(_Lockable[recipes.Semaphore, LockHandle]):
         )
         super().__init__(client, create, _handle)
 
-    holders = _wrap_recipe_method(recipes.Semaphore.holders)
+    holders = _wrap_recipe_method(recipes.Semaphore.holders, is_write=False)

@@ -96,7 +96,7 @@ async def retry_across_sessions(
 
 async def ensure(client: Client, path: str) -> None:
     """Create an empty persistent znode and its ancestors, unless they exist; retry as ``retry_call`` does."""
-    await retry_call(partial(client.ensure, path))
+    await retry_call(partial(client._create_missing, path))
 
 
 async def _create_sequential(client: Client, path: str, data: bytes, folder_data: bytes) -> str:

@@ -1,0 +1,55 @@
+"""After ``acquire``, a ``retry`` refuses the writes that release 0.7.0 refuses, and otherwise behaves as in 0.6.0."""
+
+import json
+import os
+import subprocess
+import sys
+from itertools import product
+
+import pytest
+
+from tests.client import retry_outages
+from tests.client.retry_outages import HARMLESS, LOCKS, PASSED, REFUSED, WRITES, run_async, run_blocking
+from tests.kit.earlier_versions import extract_source
+from tests.kit.samples import sample
+
+FAULTS = ("restart", "partition")
+SCENARIOS = list(product(LOCKS, FAULTS, ("at the fault", "at the loss"), (3, 12, 30, 60)))
+"""Near 18 seconds, the outcome depends on whether the client reconnects in time, so that length is left out."""
+ONLY_WRITES_REFUSED = dict.fromkeys(HARMLESS, PASSED) | dict.fromkeys(WRITES, REFUSED)
+
+
+def predict_outcomes(_kind, fault, begins, outage_s):
+    if begins == "at the loss" and outage_s >= 30:  # The session timeout after the report of the loss has passed.
+        return ONLY_WRITES_REFUSED
+    has_session_expired = fault == "partition" and outage_s > retry_outages.SESSION_TIMEOUT_S
+    return dict.fromkeys(ONLY_WRITES_REFUSED, REFUSED if has_session_expired else PASSED)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fault", "begins", "outage_s"),
+    sample(SCENARIOS, long=[("lock", "restart", "at the loss", 30), ("semaphore", "partition", "at the loss", 60)]),
+)
+def test_async_client(kind, fault, begins, outage_s):
+    assert run_async(kind, fault, begins, outage_s) == predict_outcomes(kind, fault, begins, outage_s)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(("kind", "outage_s"), sample(product(LOCKS, (20, 60)), long=[("lock", 20)]))
+def test_blocking_client(kind, outage_s):
+    assert run_blocking(kind, outage_s) == ONLY_WRITES_REFUSED
+
+
+@pytest.mark.nightly
+@pytest.mark.realtime
+@pytest.mark.timeout(280)
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(("release", "calls"), [("0.6.0", HARMLESS), ("0.7.0", WRITES)], ids=["0.6.0", "0.7.0"])
+def test_predictions_are_the_outcomes_of_the_releases(release, calls, fault, tmp_path):
+    source = extract_source(release, tmp_path)
+    scenarios = [each for each in SCENARIOS if each[:2] == ("lock", fault)]
+    command = [sys.executable, "-P", retry_outages.__file__, json.dumps(scenarios)]
+    environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{source / 'transports'}"}
+    for scenario, found in zip(scenarios, json.loads(subprocess.check_output(command, env=environment)), strict=True):
+        predicted = predict_outcomes(*scenario)
+        assert [name for name in calls if found[name] != predicted[name]] == [], scenario
