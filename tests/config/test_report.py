@@ -1,16 +1,16 @@
-"""Startup warnings about settings that are valid but probably unintended."""
+"""The effective settings, and startup warnings about settings that are valid but probably unintended."""
 
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from tests.config.kit import THREE
+from tests.config.kit import THREE, write_files
 from trioquorum import config
 from trioquorum.config import AuthSettings, Limits, PeerSpec, ServerConfig, Settings, Throttles, TlsSettings, standalone
-from trioquorum.config.report import config_warnings
+from trioquorum.config.report import config_warnings, effective_values
 from trioquorum.config.security import PeerSaslSettings, PeerTlsSettings
-from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
+from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg, setting_sources_in_zoo_cfg
 from trioquorum.transport import Address
 
 DIGEST = "super:gG7s8t3oDEtIqF6DM9LlI/R+9Ss="
@@ -184,3 +184,28 @@ def test_repeated_admin_address_warns(tmp_path, hosts, admin_host, warns):
     )
     found = "\n".join(config_warnings(written_config(tmp_path, my_id=1, peers=peers)))
     assert (f"{admin} is the admin address of peers 1 and 2" in found) == warns
+
+
+PROMETHEUS = "metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider"
+
+
+@pytest.mark.parametrize("members", ["", "server.1=127.0.0.1:2881:3881\nserver.2=127.0.0.1:2882:3882\n"])
+@pytest.mark.parametrize(
+    ("lines", "name", "value"),
+    [
+        (["admin.enableServer=true"], "admin", "http://127.0.0.1:8080"),
+        (["admin.enableServer=false"], "admin", "none"),
+        (["admin.serverPort=9090"], "admin", "http://127.0.0.1:9090"),
+        (["admin.serverPort=9090", "admin.serverAddress=0.0.0.0"], "admin_host", "0.0.0.0"),
+        (["admin.snapshot.enabled=false"], "admin_snapshots.enabled", "false"),
+        (["admin.restore.enabled=false"], "admin_snapshots.restores", "false"),
+        (["admin.rateLimiterIntervalInMS=5"], "admin_snapshots.interval_ms", "5"),
+        ([PROMETHEUS], "metrics.port", "7000"),
+        ([PROMETHEUS, "metricsProvider.httpPort=7001"], "metrics.port", "7001"),
+        ([PROMETHEUS, "metricsProvider.httpHost=127.0.0.2"], "metrics.host", "127.0.0.2"),
+    ],
+)
+def test_admin_settings_are_shown_with_the_key_that_sets_them(tmp_path, members, lines, name, value):
+    path = write_files(tmp_path, members, static="\n".join(["clientPort=2181", *lines, ""]))
+    shown = {each.name: each for each in effective_values(load_zoo_cfg(path)[0], setting_sources_in_zoo_cfg(path))}
+    assert (shown[name].value, shown[name].source.split()[-1]) == (value, lines[-1].partition("=")[0])
