@@ -14,7 +14,9 @@ import msgspec
 
 from trioquorum.config.security import AuthSettings, PeerSaslSettings, PeerTlsSettings, TlsSettings
 from trioquorum.config.settings import FOUR_LETTER_WORDS, Settings
-from trioquorum.config.zookeeper.keys import PROTECTIONS, WITHOUT_EFFECT
+from trioquorum.config.zookeeper.entries import KNOWN_KEYS
+from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, WITHOUT_EFFECT
+from trioquorum.config.zookeeper.servers import METRICS
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS
 from trioquorum.limits import Limits, Throttles
 
@@ -38,6 +40,57 @@ DEFAULTS_IF_UNSET: Final = {"keep_connections": "true"}
 """The constant defaults of fields that are declared as None, because test servers have another default."""
 
 
+APPLIED_KEYS: Final = frozenset((*KNOWN_KEYS, *KEYS, *METRICS)).difference(PROTECTIONS)
+"""Every key that the loader of a ``zoo.cfg`` reads, apart from the families that end in a number or a name."""
+
+_STORE_PARTS: Final = ("location", "password", "passwordPath")
+OTHER_KEYS: Final[Mapping[tuple[str, ...], str]] = {
+    ("dataDir", "dataLogDir"): "The data directory, and a separate directory for the transaction log.",
+    ("datadir.autocreate",): "If false, a server whose data directory is missing refuses to start.",
+    ("clientPort", "clientPortAddress"): "The client port, and its bind address (by default all interfaces).",
+    ("secureClientPort", "secureClientPortAddress"): "The same for the TLS client port.",
+    ("server.N", "group.N", "weight.N"): "The servers, and their groups and weights in a hierarchical quorum.",
+    ("dynamicConfigFile",): "A separate file with the list of servers.",
+    ("peerType",): "Warns if it differs from the role in the list of servers, which decides.",
+    ("observerMasterPort",): "The port on which a follower serves observers.",
+    ("electionAlg",): "Must be 3.",
+    ("admin.enableServer", "admin.serverPort"): (
+        "Either key opens the admin port, by default 8080. `admin.enableServer=false` keeps it closed."
+    ),
+    ("admin.serverAddress",): (
+        "The admin port's bind address, by default loopback. Without `--admin-token-file`, other machines get only "
+        "metrics."
+    ),
+    ("admin.forceHttps",): "The admin port uses HTTPS.",
+    ("admin.snapshot.enabled", "admin.restore.enabled"): "If false, the admin command of that name is refused.",
+    ("admin.rateLimiterIntervalInMS",): "The minimum interval between two such commands, by default five minutes.",
+    ("metricsProvider.className",): (
+        "`org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider` opens a port for metrics."
+    ),
+    ("metricsProvider.httpPort", "metricsProvider.httpHost"): (
+        "That port, by default 7000 on all interfaces. Neither key has an effect without the class name."
+    ),
+    ("enforce.auth.enabled",): "Applies `enforce.auth.schemes`.",
+    ("sessionRequireClientSASLAuth",): "Requires a SASL login, and overrides both `enforce.auth` keys.",
+    ("authProvider.NAME",): "Accepted for ZooKeeper's SASL, X.509 and ensemble providers, which are built in.",
+    ("superUser.NAME",): "A further SASL superuser.",
+    ("sasl.serverconfig",): "The JAAS section for clients' logins, by default `Server`.",
+    ("SASLAuthenticationProvider.superPassword",): "Overrides the password of the JAAS file's user `super`.",
+    ("fips-mode",): "If true, turns off DIGEST-MD5. Unlike in ZooKeeper 3.9.4 and later, the default is false.",
+    ("quorum.auth.enableSasl",): "Turns on passwords between servers.",
+    ("quorum.auth.server.saslLoginContext", "quorum.auth.learner.saslLoginContext"): (
+        "Their JAAS sections, by default `QuorumServer` and `QuorumLearner`."
+    ),
+    ("ssl.protocol", "ssl.quorum.protocol"): "`TLSv1.3` turns off TLS 1.2, unless `enabledProtocols` lists it.",
+    ("ssl.hostnameVerification",): "If false, turns off `ssl.clientHostnameVerification`.",
+    tuple(f"ssl.server.trustStore.{part}" for part in _STORE_PARTS): "Replace the keys of `ssl.trustStore`.",
+    tuple(sorted(key for key in APPLIED_KEYS if key.endswith("Store.type"))): (
+        "Accepted. A store's format is detected from its content."
+    ),
+}
+"""The descriptions of the keys that the loader reads together with others, or that belong to no single setting."""
+
+
 def page() -> str:
     """Return the page: its existing introduction, followed by freshly generated tables."""
     begun = PAGE.read_text().partition(MARK)[0]
@@ -47,6 +100,8 @@ def page() -> str:
 def _parts() -> Iterator[str]:
     for table, (kind, about) in TABLES.items():
         yield f"## `[{table}]`\n\n{about}\n\n{_table(table, kind)}"
+    rows = ((", ".join(f"`{key}`" for key in keys), meaning) for keys, meaning in OTHER_KEYS.items())
+    yield f"## Other `zoo.cfg` keys\n\n{_rows('key', 'meaning', rows=rows)}"
     ignored = ", ".join(f"`{key}`" for key in sorted(WITHOUT_EFFECT))
     yield (
         "## Ignored `zoo.cfg` keys\n\ntrioquorum accepts but ignores the following ZooKeeper keys. A `*` stands for "

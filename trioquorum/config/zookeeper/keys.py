@@ -85,7 +85,10 @@ WITHOUT_EFFECT: Final[Mapping[str, str]] = {
     "testingonly.initialZxid": "tests set limits.epoch_txns_max in peers.toml",
     "multiAddress.*": "a server may have several addresses, and they are tried one after the other",
     "metricsProvider.exportJvmInfo": "there is no JVM to report on",
-    "metricsProvider.*": "metrics are served by HTTP, at the httpPort of PrometheusMetricsProvider",
+    "metricsProvider.*": (
+        "metrics are served only by HTTP, at a positive metricsProvider.httpPort, and only with "
+        "metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider"
+    ),
     "ssl.quorum.*": "TLS between peers has no such setting",
     "quorum.auth.kerberos.*": _NO_SASL,
     "sasl.*": "SASL has no such setting",

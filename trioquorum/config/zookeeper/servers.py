@@ -239,6 +239,8 @@ METRICS_PORT: Final = "7000"
 
 _PROMETHEUS: Final = ".PrometheusMetricsProvider"
 _METRICS: Final = "metricsProvider."
+METRICS: Final = frozenset(f"{_METRICS}{name}" for name in ("className", "httpHost", "httpPort"))
+"""The keys of ``pop_metrics_port``. They apply only with the Prometheus provider."""
 
 
 def admin_port(found: Mapping[str, Entry], warnings: list[str]) -> tuple[str | None, str]:
