@@ -378,6 +378,16 @@ def test_line_endings_are_preserved(modules: Page) -> None:
     assert end == 3
 
 
+def test_synchronized_follower_is_shown_at_the_start_of_its_epoch(modules):
+    script = """
+        const { describe } = await import("/views/peer.js");
+        const state = { id: 2, alive: true, role: "following", leader: 1, epoch: 2, zxid: 0x100000098n };
+        return [{ serving: true }, { serving: false }, { serving: true, zxid: 0x200000001n }]
+            .map((changes) => describe({ ...state, ...changes }).match(/0x\\w+/)[0]);
+    """
+    assert run(modules, script) == ["0x200000000", "0x100000098", "0x200000001"]
+
+
 def test_member_without_feed_uses_state_polled_by_peer(modules: Page) -> None:
     script = """
         const { Model } = await import("/model/model.js");

@@ -88,6 +88,9 @@ def test_election_is_shown_after_leader_is_killed(opened: Watched) -> None:
     expect(page.locator("#summary")).to_contain_text("2 of 3 peers serve")
     opened.order(old, "restart")
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
+    opened.tab("events")
+    expect(page.locator('.log tr[data-event="elected"]', has_text=f"peer {new} is elected").first).to_be_visible()
+    expect(page.locator('.log tr[data-event="elected"]').first).to_contain_text(f"finds peer {new} as the leader")
 
 
 @pytest.mark.nightly

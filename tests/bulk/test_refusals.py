@@ -6,11 +6,14 @@ import json
 import os
 import re
 
+import msgspec
 import pytest
 import trio
 from typer.testing import CliRunner
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
+from trioquorum.admin import subtrees
+from trioquorum.bulk import operations
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import plan_copy
 from trioquorum.bulk.undo import Caller, ConcurrentModification, execute_plan
@@ -339,3 +342,21 @@ def test_unreadable_znode_elsewhere_does_not_block_the_past(scene, top):
     scene.use(lambda client: client.create(scene.new_path(), acl=PRIVATE))
     result = scene.run("tree", top, "--at", "now", "--data-dir", scene.directory)
     assert (result.exit_code, result.stdout) == (0, f"{top}\n"), result.output
+
+
+@pytest.mark.parametrize("action", ["export", "copy", "move", "acl"])
+def test_page_refuses_too_many_znodes_before_it_reads_them(scene, top, monkeypatch, action):
+    for number in range(4):
+        scene.use(lambda client, number=number: client.create(f"{top}/{number}"))
+    reads, read_subtree = [], operations.read_subtree
+
+    def record_read(client, path, *arguments, **options):
+        reads.append(path)
+        return read_subtree(client, path, *arguments, **options)
+
+    monkeypatch.setattr(operations, "read_subtree", record_read)
+    request = {"do": action, "path": top, "to": f"{top}-copy", "acl": msgspec.to_builtins(OPEN)}
+    monkeypatch.setattr(subtrees, "NODES_MAX", 3)
+    assert ("more than 3 znodes" in scene.act(request)["error"], reads) == (True, [])
+    monkeypatch.setattr(subtrees, "NODES_MAX", 5)
+    assert ("result" in scene.act(request), reads[0]) == (True, top)

@@ -161,10 +161,13 @@ function decisionOf(elected, established, votes) {
  * Whether the peer that reported a result won, or its vote was part of the winner's quorum. The list of voters does not
  * suffice, because a leader can still list a follower that has just restarted.
  */
-function tookPart({ peer, fact: won }, votes) {
+export function tookPart({ peer, fact: won }, votes) {
   const hasVoted = votes.some((each) => each.peer === peer && each.fact.leader === won.leader && each.fact.round === won.round);
   return peer === won.leader || (won.voters.includes(peer) && hasVoted);
 }
+
+/** Describe the `elected` event of a peer that found a leader which others had elected. */
+export const joinText = (fact) => `finds peer ${fact.leader} as the leader after ${fact.duration_ms} ms`;
 
 /** Explain why the winning vote beat the runner-up of its round. */
 function reasonOf(frames, won) {
@@ -238,7 +241,7 @@ export function stepsOf({ frames, joined }) {
     }
     const mine = votes.get(peer) ?? null;
     const isJoin = fact.event === "elected" && peer !== fact.leader && (joined || !fact.voters.includes(peer));
-    const text = isJoin ? `finds peer ${fact.leader} as the leader after ${fact.duration_ms} ms` : sentence(fact, mine);
+    const text = isJoin ? joinText(fact) : sentence(fact, mine);
     const words = `${peer} ${text}`;
     const before = fact.event === "vote_heard" ? said.get(words) : undefined;
     if (before) {

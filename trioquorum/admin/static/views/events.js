@@ -1,6 +1,7 @@
 // The event log of all peers, newest first, with filters by peer, kind and text.
 import { button, clock, el, whileShown } from "./dom.js";
 import { arrange, framesOf, paced, styled, told, who } from "./event_text.js";
+import { joinText, tookPart } from "../model/elections.js";
 import { GROUPS, groupOf, isWarning, sentence } from "../model/words.js";
 
 const ROWS_MAX = 200;
@@ -71,9 +72,12 @@ export function mount(root, { model, toast }) {
     const key = [peer.value, wanted, only.checked, on, shown.length, shown.at(-1)?.wall_ms].join("|");
     if (key === last) return;
     last = key;
+    const changes = framesOf(model, ({ fact }) => fact.event === "vote_changed");
+    const textOf = (frame, mine) =>
+      frame.fact.event === "elected" && !tookPart(frame, changes) ? joinText(frame.fact) : sentence(frame.fact, mine);
     const found = [];
     for (let at = shown.length - 1; at >= 0 && found.length < ROWS_MAX; at--) {
-      if (!wanted || `${shown[at].fact.event} ${sentence(shown[at].fact)}`.toLowerCase().includes(wanted))
+      if (!wanted || `${shown[at].fact.event} ${textOf(shown[at])}`.toLowerCase().includes(wanted))
         found.push(shown[at]);
     }
     const votes = votesBefore(
@@ -83,7 +87,7 @@ export function mount(root, { model, toast }) {
     arrange(
       rows,
       found.map((frame) => {
-        if (!made.has(frame)) made.set(frame, row(frame, votes.get(frame)));
+        if (!made.has(frame)) made.set(frame, row(frame, textOf(frame, votes.get(frame))));
         return made.get(frame);
       }),
     );
@@ -105,7 +109,7 @@ function votesBefore(frames, wanted) {
   return found;
 }
 
-function row({ peer, wall_ms, fact }, mine) {
+function row({ peer, wall_ms, fact }, text) {
   const when = button(clock(wall_ms), () => {}, {
     class: "when mono num",
     "data-ms": wall_ms,
@@ -117,6 +121,6 @@ function row({ peer, wall_ms, fact }, mine) {
     { "data-event": fact.event },
     el("td", {}, when),
     el("td", {}, who(peer)),
-    el("td", {}, sign, told(sentence(fact, mine))),
+    el("td", {}, sign, told(text)),
   );
 }
