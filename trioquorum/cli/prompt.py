@@ -39,7 +39,11 @@ SESSION_COMMANDS: Final = ("login", "whoami", "sync")
 BUILTIN_COMMANDS: Final = ("quit", "exit", "help")
 
 _SECTIONS: Final = {
-    **{title: tuple(name for name in names if name not in SHELL_ONLY) for title, names in SECTIONS.items()},
+    **{
+        title: tuple(name for name in names if name not in SHELL_ONLY)
+        for title, names in SECTIONS.items()
+        if not SHELL_ONLY.issuperset(names)
+    },
     "This session": SESSION_COMMANDS,
 }
 
