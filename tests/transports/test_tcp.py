@@ -11,6 +11,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed, PeerProtocolError
+from trioquorum.net import dialing
 from trioquorum.transport import Address
 from trioquorum_transports import tcp
 from trioquorum_transports.tcp import TcpLink, TcpListener, TcpTransport
@@ -268,17 +269,17 @@ async def test_connect_tries_every_address_of_hostname(resolves_to: Callable[...
 async def test_connect_falls_back_after_unresponsive_address(
     resolves_to: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp, "ATTEMPT_S", 0.001)
+    monkeypatch.setattr(dialing, "NEXT_ADDRESS_DELAY_S", 0.001)
     resolves_to("127.0.0.1")
     listener = await TcpTransport().listen(LOOPBACK, frame_bytes_max=100)
-    connect = tcp._connect
+    connect = dialing._connect
 
     async def silent_at_first(family: socket.AddressFamily, name: tuple[Any, ...]) -> socket.socket:
         if name[0] == "127.0.0.2":
             await trio.sleep_forever()
         return await connect(family, name)
 
-    monkeypatch.setattr(tcp, "_connect", silent_at_first)
+    monkeypatch.setattr(dialing, "_connect", silent_at_first)
     resolves_to("127.0.0.2", "127.0.0.1")
     dialled = await TcpTransport().connect(listener.address, frame_bytes_max=100)
     await dialled.aclose()

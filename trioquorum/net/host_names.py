@@ -63,6 +63,10 @@ class _DnsCache:
                 await look_up.done.wait()
         return cast("_T", self._results[key])
 
+    def get(self, key: Hashable) -> object:
+        """Return the cached result without a lookup, or None."""
+        return self._results.get(key)
+
     async def _look_up(self, look_up: _Lookup, key: Hashable, query: Callable[[], Awaitable[object]]) -> None:
         await trio.lowlevel.checkpoint()
         try:
@@ -107,6 +111,11 @@ async def resolve_host(host: str, port: int) -> list[Place]:
     # The result is cached per host and reused for all of its ports.
     found = await _dns_cache().resolve(host, query)
     return [(family, (name[0], port, *name[2:])) for family, name in found]
+
+
+def list_cached_addresses(host: str) -> list[str]:
+    """Return the IP addresses that ``resolve_host`` has last found for the name ``host``, without a lookup."""
+    return list(dict.fromkeys(name[0] for _, name in cast("list[Place]", _dns_cache().get(host) or [])))
 
 
 def resolve_host_blocking(host: str, port: int) -> list[Place]:

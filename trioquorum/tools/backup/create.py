@@ -28,6 +28,7 @@ from trioquorum.errors import (
 )
 from trioquorum.events import Events
 from trioquorum.metrics.backups import BACKUP_OBSERVER_IDS
+from trioquorum.net.dialing import describe_tried
 from trioquorum.offline.logs import unexpected_loss
 from trioquorum.peer.links.sasl import PeerAuthenticator
 from trioquorum.peer.links.tls import with_credentials
@@ -132,7 +133,7 @@ async def _copy_from(
     with trio.move_on_after(CONNECT_TIMEOUT_S) as limit:
         link = await transports[address.scheme].connect(address, frame_bytes_max=frame_bytes_max)
     if limit.cancelled_caught:
-        raise ConnectFailed("no response")
+        raise ConnectFailed(f"no response{describe_tried(*(place.host for place in address.places))}")
     try:
         if proofs is not None and isinstance(link, ByteLink):
             await proofs.prove(link)

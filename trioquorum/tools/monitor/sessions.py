@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from trioquorum.client.four_letter import four_letter_word, unverified_tls_context
+from trioquorum.net.dialing import look_up_tried
 from trioquorum.process.printable import unescape_path
 from trioquorum.tools.monitor.admin_client import Credentials, describe_failure, get_json
 from trioquorum.tools.monitor.discovery import find_admin_port, find_members
@@ -125,7 +126,10 @@ async def _send(address: Address, word: str, tls: ssl.SSLContext | None, result:
     refused = text is not None and (not text or "not in the whitelist" in text[:200])
     if text is None or refused or text.startswith("This ZooKeeper instance is not"):
         result.refused += refused
-        reason = "no response" if text is None else " ".join(text.splitlines()[:2]) or EMPTY_REPLY
+        if text is None:
+            reason = f"no response{await look_up_tried(address.host)}"
+        else:
+            reason = " ".join(text.splitlines()[:2]) or EMPTY_REPLY
         result.problems.append(f"{address}: {reason}")
         return ""
     if len(text) >= RESPONSE_BYTES_MAX:
