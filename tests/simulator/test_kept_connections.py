@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from tests.kit.samples import sample
 from tests.simulator.leader_changes import LIMITS, SETTINGS, abandon, fault, interrupt
+from trioquorum.simulator.backups import BACKUPS_TAKEN
 from trioquorum.simulator.checkers.parking import CLOSED, RESUBMITTED, RESUMED
 from trioquorum.simulator.faults.connections import LATE_BYTES, Activity, Move, Progress
 from trioquorum.simulator.plan import Plan
@@ -91,6 +92,14 @@ def test_connection_is_resumed_and_only_unlogged_writes_are_resubmitted(progress
     counts = count_outcomes(plan(interrupt(progress)))
     assert counts[RESUMED] >= 1
     assert counts[RESUBMITTED] == (2 if progress is Progress.FORWARDED else 0)
+
+
+@pytest.mark.slow
+def test_connections_are_resumed_after_backups():
+    counts = count_outcomes(plan(interrupt(Progress.FORWARDED, at_s=7.0), safety_s=10.0, takes_backups=True))
+    assert counts[BACKUPS_TAKEN] >= 2
+    assert counts[RESUMED] >= 1
+    assert counts[CLOSED.format(Reason.MISSED_MOVE)] == 0
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """The plan that a seed generates, and the shrinking of a failing plan."""
 
+import re
 from collections import Counter
 from random import Random
 
@@ -75,6 +76,31 @@ def test_one_plan_in_ten_is_standalone_and_loses_connections():
         for plan in plans:
             assert (plan.peers, plan.observers, plan.java, plan.reconfigures) == (1, 0, (), False)
             assert {fault.kind for fault in plan.faults} >= {"abandon", "interrupt", "break_links", "torn_link"}
+
+
+def is_ordinary(plan):
+    """Return whether a plan has three equal voters and no other member, kept connections, and the default timeouts."""
+    if plan.peers != 3 or plan.observers or plan.groups or plan.java or plan.reconfigures:
+        return False
+    settings, defaults = msgspec.convert(plan.settings, Settings), Settings()
+    # The mixed workload shortens the interval between sweeps of containers, which is not a timeout.
+    timeouts = [name for name in plan.settings if re.search("_ms|_ticks", name) and "container" not in name]
+    has_defaults = all(getattr(settings, name) == getattr(defaults, name) for name in timeouts)
+    return has_defaults and all(map(plan.keeps_connections, (1, 2, 3)))
+
+
+def test_two_plans_in_ten_run_an_ordinary_ensemble():
+    plans = [draw(seed, WORKLOADS) for seed in range(600)]
+    assert all(sum(map(is_ordinary, plans[first : first + 10])) >= 2 for first in range(590))
+    ordinary = list(filter(is_ordinary, plans))
+    assert {plan.takes_backups for plan in ordinary} == {False, True}
+    assert {fault.kind for plan in ordinary for fault in plan.faults} == set(KINDS)
+
+
+def test_plan_saved_by_an_earlier_version_takes_no_backups():
+    saved = msgspec.to_builtins(next(plan for seed in range(100) if (plan := draw(seed, WORKLOADS)).takes_backups))
+    del saved["takes_backups"]
+    assert not msgspec.convert(saved, Plan).takes_backups
 
 
 def test_plan_json_round_trip() -> None:
