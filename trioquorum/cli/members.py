@@ -128,7 +128,10 @@ def handover(
     to: Annotated[int | None, typer.Option(help="The new leader [default: the most up-to-date].")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Transfer leadership to an up-to-date follower without an election."""
+    """Transfer leadership to an up-to-date follower without an election.
+
+    With --to, the command waits for the next leader, and fails unless it is that server.
+    """
     from trioquorum.tools.monitor.admin_client import hand_over
 
     with reporting_errors():

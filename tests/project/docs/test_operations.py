@@ -298,6 +298,12 @@ def resize(reader):
         reader.check_secured(reader.machines[4], reader.machines[5])
     reader.edit_configuration(lambda text: text.removesuffix(tables))
     reader.do_rolling_restart()
+    removed = reader.machines[4]
+    if reader.is_secured:
+        reader.servers[0].copy_to(removed, "ca.pem")
+    removed.run(reader.block("trioquorum handover").strip() + " --tls-authority ca.pem" * reader.is_secured)
+    reader.wait_until_ready()
+    assert reader.leader() == 1
     reader.run("systemctl disable", reader.machines[4], reader.machines[5])
     assert reader.voters() == [1, 2, 3]
     for number in (4, 5):

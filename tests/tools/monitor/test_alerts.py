@@ -224,6 +224,21 @@ async def test_alerts_on_leader_flapping(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"ElectsAgainAndAgain"}
 
 
+@pytest.mark.parametrize(("peers", "observers"), [(3, 0), (5, 1)])
+async def test_no_alerts_for_the_handover_drill(autojump_clock, tmp_path, peers, observers):
+    async with (
+        watched(peers, observers=observers) as (ensemble, _, prometheus),
+        written(ensemble),
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(prometheus.scrape, 2)
+        for successor in 2 * [*range(1, peers + 1), 1]:
+            await ensemble.peers[ensemble.leader()].leadership.hand_over(successor)
+            await trio.sleep(5)
+            assert ensemble.leader() == successor
+    assert prometheus.firing(tmp_path) == set()
+
+
 async def test_alerts_on_nearly_full_disk(autojump_clock, tmp_path):
     settings = Settings(disk_reserve_bytes=50_000)
     async with watched(settings=settings) as (ensemble, faults, prometheus):

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.admin.servers import Administered
 from tests.compatibility.interop.namespaces.network import CLIENTS, Network, inside_of, missing
 from tests.compatibility.interop.tls_ensemble import TlsEnsemble
 from tests.kit.earlier_versions import extract_source
@@ -124,3 +125,22 @@ def test_status_names_the_blocked_port_until_its_server_has_led(network, tmp_pat
         ensemble.kill(ensemble.leader())
         assert ensemble.leader() == 3
         assert strict_status(ensemble)[1][3] == ""
+
+
+@pytest.mark.long
+def test_handover_to_a_blocked_server_fails_after_one_attempt(network, tmp_path):
+    with Administered(tmp_path) as ensemble:
+        _, other = start_with_third_blocked(ensemble, network)
+
+        def hand_over(successor):
+            command = [sys.executable, *MODULE, "handover", "--to", str(successor), "--peers", ensemble.config]
+            return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+        assert hand_over(other).returncode == 0
+        assert ensemble.leader() == other
+        ensemble.wait_serving()
+        failed = hand_over(3)
+        assert (failed.returncode, failed.stdout) == (1, "")
+        assert f"peer {ensemble.leader()} leads instead" in " ".join(failed.stderr.split())
+        reasons = [event["reason"] for sid in (1, 2) for event in ensemble.events(sid, "state_changed")]
+        assert reasons.count("peer 3 has taken over leadership") == 1
