@@ -128,7 +128,7 @@ async def _metrics(admin):
 @asynccontextmanager
 async def watched(peers=3, **options):
     """Yield an ensemble, its disk faults, and a ``Prometheus`` that has scraped it while it was healthy."""
-    faults = {peer: DiskFaults() for peer in range(1, peers + 1)}
+    faults = {peer: DiskFaults() for peer in range(1, peers + options.get("observers", 0) + 1)}
 
     def disk(peer):
         return SimDisk(random.Random(peer), faults[peer], Counter())
