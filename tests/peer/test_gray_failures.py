@@ -507,6 +507,38 @@ async def test_leader_hands_over_if_only_its_disk_is_slow(autojump_clock: MockCl
         assert reported == ([(0, 400)] if slow == (3,) else [])
 
 
+async def time_replacement_of_slow_leader(ensemble: MemoryEnsemble) -> float:
+    """Slow the leader's links until it hands over, and return how long that took."""
+    leader, began = await ensemble.wait_serving(), trio.current_time()
+    others = [node(peer) for peer in ensemble.peers if peer != leader]
+    for other in others:
+        ensemble.network.delay(node(leader), other, 0.3)
+    await ensemble.wait_until(lambda: ensemble.leader() not in (None, leader), within_s=300)
+    took_s = trio.current_time() - began
+    for other in others:
+        ensemble.network.delay(node(leader), other, 0.0)
+    await trio.sleep(5)
+    return took_s
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routine", ["drill", "restarts"])
+async def test_routine_handovers_do_not_delay_the_replacement_of_a_slow_leader(autojump_clock, routine):
+    async with open_ensemble(MemoryNetwork(), settings=SETTINGS) as ensemble:
+        for successor in (1, 2, 3, 1, 2, 1):
+            leader = await ensemble.wait_serving()
+            await ensemble.peers[leader].leadership.hand_over(successor, leaves=routine == "restarts")
+            await trio.sleep(5)
+        assert await time_replacement_of_slow_leader(ensemble) < 15 * TICK_S
+
+
+@pytest.mark.slow
+async def test_each_replaced_slow_leader_lengthens_the_wait_of_the_next(autojump_clock):
+    async with open_ensemble(MemoryNetwork(), settings=SETTINGS) as ensemble:
+        times_s = [await time_replacement_of_slow_leader(ensemble) for _ in range(3)]
+        assert times_s[0] < times_s[1] < 30 * TICK_S < times_s[2]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["disk", "links"])
 @pytest.mark.parametrize("weights", [(1, 1, 0, 1), pytest.param((3, 0, 0, 1), marks=pytest.mark.nightly)], ids=str)

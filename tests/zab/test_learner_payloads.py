@@ -81,6 +81,13 @@ def test_handover_takes_effect_after_the_commits_of_its_batch():
     assert (list(map(show_effect, earlier)), last) == (["Log 2.1", "Commit 2.1"], HandedOver(3))
 
 
+@pytest.mark.parametrize(("flag", "is_routine"), [(b"", False), (b"\x01", True)], ids=["unmarked", "routine"])
+def test_handover_is_routine_only_if_its_leader_says_so(flag, is_routine):
+    body = (3).to_bytes(8) + flag
+    assert encode_successor(3, is_routine=is_routine) == body
+    assert serving().receive_batch([QuorumPacket(PacketType.HANDOVER, 0, body)]) == [HandedOver(3, is_routine)]
+
+
 def test_revalidation_reply_without_a_payload_is_a_protocol_error():
     with pytest.raises(PeerProtocolError):
         receive(serving(), QuorumPacket(PacketType.REVALIDATE, -1))

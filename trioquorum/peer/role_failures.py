@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from trioquorum.events import Event, Events, LeaderUnreachable, SyncFailed, TermFailed
-
-BLOCKED_PORT_ADVICE: Final = "check firewalls, proxies and the other servers' configuration files"
+from trioquorum.net.ip_addresses import is_ip
+from trioquorum.transport import Address
 
 SYNC_FAILURES_MIN: Final = 3
 """The number of failed synchronizations with one peer that is reported. Leader changes can cause fewer."""
@@ -34,10 +34,11 @@ class RoleFailureReporter:
         now = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
         self._note = f"failed to lead at {now:%Y-%m-%d %H:%M:%S} UTC, and has not led since: {reason}"
 
-    def report_unreachable(self, leader: int, address: str, reason: str) -> None:
+    def report_unreachable(self, leader: int, address: Address, reason: str) -> None:
         """Report that ``leader`` did not reply at the ``address`` that this peer dialled."""
-        line = f"no reply from the quorum port of peer {leader} at {address}; check firewalls, proxies and its disk"
-        self._report(LeaderUnreachable(leader=leader, address=address, reason=reason), leader, line)
+        line = f"no reply from the quorum port of peer {leader} at {address}; "
+        line += f"{_advise_on_dns(address)}check firewalls, proxies and its disk"
+        self._report(LeaderUnreachable(leader=leader, address=str(address), reason=reason), leader, line)
 
     def record_failed_sync(self, leader: int, address: str, reason: str) -> None:
         """Count a failed synchronization with ``leader``, and report it if it keeps happening."""
@@ -64,3 +65,14 @@ class RoleFailureReporter:
         if self._note and (TermFailed, self._my_id) not in self._lines:
             lines.append(self._note)
         return lines
+
+
+def advise_on_blocked_port(address: Address | None) -> str:
+    """Return the advice for a peer whose quorum port at ``address`` received no connection."""
+    return f"{_advise_on_dns(address)}check firewalls, proxies and the other servers' configuration files"
+
+
+def _advise_on_dns(address: Address | None) -> str:
+    """Return the first step of the advice if ``address`` has host names. A new server's name often resolves late."""
+    names = [place.host for place in address.places if not is_ip(place.host)] if address else []
+    return f"check that DNS resolves {' and '.join(names)} on every server, then " if names else ""

@@ -195,6 +195,7 @@ class HandedOver(msgspec.Struct, frozen=True):
     """The leader has handed over to ``leader``: the role ends, and the next one begins without an election."""
 
     leader: int
+    is_routine: bool = False
 
 
 class SyncDone(msgspec.Struct, frozen=True, gc=False):

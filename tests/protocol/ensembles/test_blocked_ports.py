@@ -1,8 +1,9 @@
 """A server whose quorum port is unusable lets another one lead, and says why (quorum-protocol §5.4)."""
 
 import random
+import re
 from contextlib import asynccontextmanager
-from itertools import product
+from itertools import combinations, product
 
 import pytest
 import trio
@@ -10,11 +11,21 @@ import trio
 from tests.kit.samples import sample
 from tests.simulator.kit import events_of
 from trioquorum.errors import LinkClosed
-from trioquorum.events import CandidacyWithdrawn, Elected, LeaderUnreachable, SyncFailed, TermFailed
+from trioquorum.events import (
+    CandidacyWithdrawn,
+    Elected,
+    Events,
+    LeaderUnreachable,
+    SyncFailed,
+    TermFailed,
+    VotersWithoutData,
+)
 from trioquorum.limits import Limits
+from trioquorum.peer.role_failures import RoleFailureReporter, advise_on_blocked_port
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
+from trioquorum.transport import Address
 from trioquorum_transports.memory import MemoryNetwork
 
 STALLS_ABOVE_BYTES = {"silent": 0, "small MTU": 1400}
@@ -200,6 +211,67 @@ async def test_follower_that_cannot_synchronize_warns_once(autojump_clock):
         assert warnings(ensemble) == []
         await trio.sleep(90)
         assert warnings(ensemble) == [(1, SyncFailed, quorum_address(ensemble, 3))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [0.0, 0.02])
+@pytest.mark.parametrize(("peers", "missing"), [(3, [2]), (5, [2, 3])])
+async def test_servers_that_wait_for_a_missing_voter_report_no_failed_sync(peers, missing, delay_s, autojump_clock):
+    async with open_led_by(peers, peers=peers) as ensemble:
+        for a, b in combinations(ensemble.peers.values(), 2):
+            ensemble.network.delay(a.node, b.node, delay_s)
+        await ensemble.crash()
+        ensemble.peers[1].disk = MemoryDisk()
+        ensemble.safety.wiped(1)
+        await ensemble.start(*(ensemble.peers.keys() - missing))
+        await trio.sleep(150)
+        assert events_of(ensemble, VotersWithoutData)
+        assert warnings(ensemble) == []
+        await ensemble.start(*missing)
+        await ensemble.wait_serving()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("situation", ["emptied", "needed for the quorum"])
+async def test_stalled_synchronization_is_not_mistaken_for_waiting(situation, autojump_clock):
+    async with open_led_by(3) as ensemble:
+        await ensemble.stop(1)
+        await create(ensemble, "/large", random.Random(1).randbytes(5000))
+        ensemble.network.blocked, ensemble.network.fault = [3], "small MTU"
+        if situation == "emptied":
+            ensemble.peers[1].disk = MemoryDisk()
+            ensemble.safety.wiped(1)
+        else:
+            await ensemble.crash(2)
+        await ensemble.start(1)
+        await trio.sleep(200)
+        assert (1, SyncFailed, quorum_address(ensemble, 3)) in warnings(ensemble)
+
+
+async def test_winner_whose_name_does_not_resolve_advises_to_check_dns(autojump_clock):
+    async with open_led_by(1) as ensemble:
+        ensemble.network.blocked, ensemble.network.fault = [3], "refuse"
+        await hand_over(ensemble, 3)
+        (warning,) = events_of(ensemble, TermFailed, 3)
+        assert "check that DNS resolves peer3 on every server" in warning.event.reason
+
+
+@pytest.mark.parametrize(
+    ("address", "names"),
+    [
+        ("tcp://10.0.0.3:2888", ""),
+        ("tcp://[fd00::3]:2888", ""),
+        ("tcp://zk-2.zk:2888", "zk-2.zk"),
+        ("tcp://10.0.0.3:2888|zk3:2888", "zk3"),
+    ],
+)
+async def test_status_mentions_dns_only_for_host_names(address, names):
+    address = Address.parse(address)
+    reporter = RoleFailureReporter(Events(), lambda: 0, my_id=1)
+    reporter.report_unreachable(3, address, "no link")
+    for line in (*reporter.describe(), advise_on_blocked_port(address)):
+        assert re.findall(r"DNS resolves (\S+)", line) == names.split()
+        assert "firewalls" in line
 
 
 async def test_handover_without_a_target_avoids_a_failed_successor(autojump_clock):

@@ -22,7 +22,7 @@ from trioquorum.events import PhaseChanged
 from trioquorum.metrics.backups import is_backup
 from trioquorum.peer.context import PeerContext
 from trioquorum.peer.election.driver import ElectionDriver
-from trioquorum.peer.role_failures import BLOCKED_PORT_ADVICE
+from trioquorum.peer.role_failures import advise_on_blocked_port
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.restores import clock_epoch
@@ -79,7 +79,8 @@ class LeaderDiscovery:
             timeout_s = self._designated_limit_s
         began = trio.current_time()
         address = context.members.addresses.my_quorum_address()
-        timed_out = RoleEnded(f"no quorum connected to {address} within {timeout_s:g} s; {BLOCKED_PORT_ADVICE}")
+        advice = advise_on_blocked_port(address)
+        timed_out = RoleEnded(f"no quorum connected to {address} within {timeout_s:g} s; {advice}")
         with self._watching_electors():
             await wait_or_raise(self._epoch_decided, timed_out, timeout_s)
         self._quorum_connect_s = trio.current_time() - began
