@@ -166,6 +166,14 @@ def test_users_of_all_modules_are_merged_and_last_wins(load):
     assert (config.peer_sasl.user, config.peer_sasl.password) == ("a", "1")
 
 
+@pytest.mark.parametrize("sections", [["QuorumServer"], ["QuorumLearner"], ["QuorumServer", "QuorumLearner"]])
+def test_refusal_of_kerberos_between_servers_names_the_alternatives(load, sections):
+    modules = {"QuorumServer": f'{MODULE} user_a="b";', "QuorumLearner": f'{MODULE} username="a" password="b";'}
+    modules |= dict.fromkeys(["Server", *sections], KERBEROS)
+    with pytest.raises(ConfigError, match=rf"{sections[-1]} uses Kerberos between servers.*TLS.*passwords.*migrate"):
+        load("".join(f"{name} {{ {module} }};" for name, module in modules.items()), lines=PEERS)
+
+
 def test_unsupported_login_module_is_reported(load):
     with pytest.raises(ConfigError, match=r"logs in by a\.LdapModule, which is not supported"):
         load(f'Server {{ {MODULE} user_a="b"; a.LdapModule required; }};')

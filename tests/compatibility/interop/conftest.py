@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.interop.kdc import realm as realm
+from tests.compatibility.interop.kdc import kdc as kdc, realm as realm
 from tests.kit.inside import EnsembleInside
 from tests.kit.processes import Ensemble
 

@@ -1,16 +1,17 @@
-"""MIT's Kerberos key distribution center (KDC) on loopback, as the fixture ``realm``."""
+"""MIT's Kerberos key distribution center (KDC) on loopback, as the fixtures ``kdc`` and ``realm``."""
 
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
+from signal import SIGCONT, SIGSTOP
 
 import pytest
 
-from tests.kit.launcher import free_ports
+from tests.kit.launcher import free_ports, wait_until
 
 REALM = "KAZOOTEST.ORG"
 """The Kerberos realm of kazoo's tests."""
@@ -22,7 +23,7 @@ LOCALHOST = f"zookeeper/localhost@{REALM}"
 TRUSTED = "TRUSTED.ORG"
 """A second realm, whose clients the first one trusts."""
 
-TOOLS = ("krb5kdc", "kdb5_util", "kadmin.local", "kinit")
+TOOLS = ("krb5kdc", "kdb5_util", "kadmin.local", "kinit", "klist", "kdestroy")
 
 needs_kdc = pytest.mark.skipif(
     not all(map(shutil.which, TOOLS)) or find_spec("gssapi") is None,
@@ -30,14 +31,49 @@ needs_kdc = pytest.mark.skipif(
 )
 
 
-@pytest.fixture(scope="module")
-def realm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, str]]:
-    """Run a KDC and set up the environment for its realm, with server and client keytabs in KRB5_TEST_ENV."""
-    folder = tmp_path_factory.mktemp("realm")
+def call(*command: object) -> str:
+    return subprocess.run([*map(str, command)], check=True, capture_output=True, text=True, timeout=60).stdout
+
+
+class Kdc:
+    """A running KDC. ``folder`` has its keytabs, and ``variables`` are the environment variables of its realm."""
+
+    def __init__(self, folder: Path, variables: Mapping[str, str], process: subprocess.Popen[bytes]) -> None:
+        self.folder = folder
+        self.variables = variables
+        self._process = process
+
+    def add_keytab(self, name: str, principal: str) -> Path:
+        """Give ``principal`` a new key, creating the principal if needed, and add that key to ``NAME.keytab``."""
+        call("kadmin.local", "-q", f"addprinc -randkey {principal}")
+        call("kadmin.local", "-q", f"ktadd -k {self.folder}/{name}.keytab {principal}")
+        return self.folder / f"{name}.keytab"
+
+    def kinit(self, *options: str) -> None:
+        """Replace the cached tickets with a new one for ``CLIENT``."""
+        call("kinit", *options, "-kt", self.folder / "client.keytab", CLIENT)
+
+    def format_login_module(self, name: str, principal: str) -> str:
+        """Return the JAAS entry for ``principal`` with the keytab ``NAME.keytab``."""
+        options = f'useKeyTab=true storeKey=true keyTab="{self.folder}/{name}.keytab" principal="{principal}"'
+        return f"com.sun.security.auth.module.Krb5LoginModule required {options};"
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop the KDC for the duration of the block."""
+        self._process.send_signal(SIGSTOP)
+        try:
+            os.waitid(os.P_PID, self._process.pid, os.WSTOPPED)
+            yield
+        finally:
+            self._process.send_signal(SIGCONT)
+
+
+def write_configuration(folder: Path) -> None:
     (port,) = free_ports(1)
     (folder / "krb5.conf").write_text(
         f"[libdefaults]\ndefault_realm = {REALM}\nrdns = false\ndns_canonicalize_hostname = false\n"
-        f"dns_lookup_kdc = false\n[realms]\n{REALM} = {{\n kdc = 127.0.0.1:{port}\n}}\n"
+        f'qualify_shortname = ""\ndns_lookup_kdc = false\n[realms]\n{REALM} = {{\n kdc = 127.0.0.1:{port}\n}}\n'
         f"{TRUSTED} = {{\n kdc = 127.0.0.1:{port}\n}}\n"
     )
     # Packages that were unpacked somewhere else have their modules there too.
@@ -49,40 +85,41 @@ def realm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mapping[str, str
         f" key_stash_file = {folder}/trusted.stash\n}}\n[dbmodules]\n db_module_dir = {modules}\n"
         f"[logging]\nkdc = FILE:{folder}/kdc.log\n"
     )
-    more = {
+
+
+@pytest.fixture(scope="module")
+def kdc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kdc]:
+    """Run a KDC and set up the environment for its realm, with server and client keytabs in KRB5_TEST_ENV."""
+    folder = tmp_path_factory.mktemp("realm")
+    write_configuration(folder)
+    (folder / "kdc.log").touch()
+    variables = {
         "KRB5_CONFIG": str(folder / "krb5.conf"),
         "KRB5_KDC_PROFILE": str(folder / "kdc.conf"),
         "KRB5CCNAME": f"FILE:{folder}/tickets",
         "KRB5RCACHEDIR": str(folder),
         "KRB5_TEST_ENV": str(folder),
     }
-    environment = os.environ | more
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        for each in (REALM, TRUSTED):
+            call("kdb5_util", "create", "-s", "-r", each, "-P", "secret")
+            call("kadmin.local", "-r", each, "-q", f"addprinc -pw shared krbtgt/{REALM}@{TRUSTED}")
+        call("kadmin.local", "-r", TRUSTED, "-q", "addprinc -randkey client")
+        call("kadmin.local", "-r", TRUSTED, "-q", f"ktadd -k {folder}/trusted.keytab client")
+        with subprocess.Popen(["krb5kdc", "-n", "-r", REALM, "-r", TRUSTED]) as process:
+            try:
+                started = Kdc(folder, variables, process)
+                for principal, name in ((SERVER, "server"), (LOCALHOST, "localhost"), (CLIENT, "client")):
+                    started.add_keytab(name, principal)
+                wait_until("the KDC serves", lambda: "commencing operation" in (folder / "kdc.log").read_text())
+                yield started
+            finally:
+                process.terminate()
 
-    (folder / "kdc.log").touch()
 
-    def call(*command: str) -> None:
-        subprocess.run(command, env=environment, check=True, capture_output=True, timeout=60)
-
-    call("kdb5_util", "create", "-s", "-r", REALM, "-P", "secret")
-    for principal, name in ((SERVER, "server"), (LOCALHOST, "localhost"), (CLIENT, "client")):
-        call("kadmin.local", "-q", f"addprinc -randkey {principal}")
-        call("kadmin.local", "-q", f"ktadd -k {folder}/{name}.keytab {principal}")
-    call("kdb5_util", "create", "-s", "-r", TRUSTED, "-P", "secret")
-    for each in (REALM, TRUSTED):
-        call("kadmin.local", "-r", each, "-q", f"addprinc -pw shared krbtgt/{REALM}@{TRUSTED}")
-    call("kadmin.local", "-r", TRUSTED, "-q", "addprinc -randkey client")
-    call("kadmin.local", "-r", TRUSTED, "-q", f"ktadd -k {folder}/trusted.keytab client")
-    with subprocess.Popen(["krb5kdc", "-n", "-r", REALM, "-r", TRUSTED], env=environment) as centre:
-        ends_at = time.monotonic() + 20
-        while "commencing operation" not in (folder / "kdc.log").read_text() and time.monotonic() < ends_at:
-            time.sleep(0.05)
-        previous = {name: os.environ.get(name) for name in more}
-        os.environ.update(more)
-        try:
-            yield more
-        finally:
-            for name, value in previous.items():
-                os.environ.pop(name)
-                if value is not None:
-                    os.environ[name] = value
-            centre.terminate()
+@pytest.fixture(scope="module")
+def realm(kdc: Kdc) -> Mapping[str, str]:
+    """Return the environment variables of the running KDC's realm."""
+    return kdc.variables
