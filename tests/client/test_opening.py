@@ -24,6 +24,7 @@ from trioquorum.client import (
     connect_tcp,
 )
 from trioquorum.client.connector import use_members
+from trioquorum.client.core import Core
 from trioquorum.client.servers import Server, listed, split_hosts
 from trioquorum.testing import ZooKeeper
 
@@ -170,14 +171,14 @@ def test_discovered_members_are_used_only_if_addresses_match():
     given = (Server("a", 1), Server("b", 1))
     members = [("b", 1), ("c", 1)]
     known = Known(given, Server("b", 1))
-    use_members(SimpleNamespace(dialer=known), members)
+    use_members(SimpleNamespace(dialer=known, core=Core(1000)), members)
     assert set(known.dials[:2]) == {Server("b", 1), Server("c", 1)}
     assert known.dials[2:] == [Server("a", 1)]
     elsewhere = Known(given, Server("a", 1), ("10.0.0.1", 1))
-    use_members(SimpleNamespace(dialer=elsewhere), members)
+    use_members(SimpleNamespace(dialer=elsewhere, core=Core(1000)), members)
     assert elsewhere.dials == given
     by_address = Known(given, Server("a", 1), ("c", 1))
-    use_members(SimpleNamespace(dialer=by_address), members)
+    use_members(SimpleNamespace(dialer=by_address, core=Core(1000)), members)
     assert len(by_address.dials) == 3
 
 

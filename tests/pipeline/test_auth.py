@@ -30,6 +30,7 @@ from tests.pipeline.auth_requests import CONFIG, DEMANDING, JAAS, answers
 from tests.server.tls_server import serving as serving_tls, settings
 from trioquorum.client import State, connect, connect_tcp
 from trioquorum.client.core import Core, StateChanged
+from trioquorum.client.login import PasswordLogin
 from trioquorum.config.security import AuthSettings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed
 from trioquorum.events import ClientsRefused
@@ -37,7 +38,7 @@ from trioquorum.pipeline.auth import SASL_FAILURES_MAX
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.client import frame, reply
 from trioquorum.wire.records import Acl, ConnectResponse, Op, SaslToken, WhoAmIResponse
-from trioquorum.wire.sasl import DigestClient, DigestServer
+from trioquorum.wire.sasl import DigestServer
 
 pytestmark = pytest.mark.realtime
 
@@ -322,7 +323,7 @@ async def test_client_sasl_failure_raises_auth_failed(sasl: tuple[str, str], aut
 
 
 def test_client_rejects_invalid_server_rspauth() -> None:
-    core = Core(10_000, login=lambda: DigestClient("bob", "secret", "c"))
+    core = Core(10_000, login=PasswordLogin("bob", "secret"))
     impostor = DigestServer({"bob": "guess"}, "n")
     core.hello()
     assert list(core.feed(frame(ConnectResponse(0, 10_000, 7, bytes(16)).encode() + b"\0"))) == []

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import trio
 import typer
 
-from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.connection import AuthFileOption, ConnectionOptions
 from trioquorum.cli.shared import (
     ClientCertificate,
     ClientKey,
@@ -48,9 +48,7 @@ def takeover(
     tls_authority: ServerCaOption = None,
     tls_certificate: ClientCertificate = None,
     tls_key: ClientKey = None,
-    auth_file: Annotated[
-        Path | None, typer.Option(help="A file with logins, one per line: sasl:name:password, digest:name:password.")
-    ] = None,
+    auth_file: AuthFileOption = None,
     dry_run: DryRun = False,
 ) -> None:
     """Migrate a live ZooKeeper ensemble to trioquorum, or back. Without --go, only report what would prevent it."""
@@ -61,7 +59,7 @@ def takeover(
         steps = _steps(to, stop, start)
         tls = tls_from_options(tls_authority, tls_certificate, tls_key, any_server=True)
         options = ConnectionOptions(auth_file=auth_file)
-        login = Login(sasl=options.sasl(), identities=tuple(options.identities()))
+        login = Login(sasl=options.login(), identities=tuple(options.identities()))
         try:
             trio.run(
                 _migrate, files, overrides or (), to, steps, patience_s, only or (), go and not dry_run, tls, login

@@ -6,6 +6,7 @@
 from trioquorum.client.client import Client
 from trioquorum.client.connector import Connection, connect, connect_tcp
 from trioquorum.client.core import State
+from trioquorum.client.login import Kerberos
 from trioquorum.client.session import Dial, Observer
 from trioquorum.client.transaction import OPEN_ACL, Reads, Result, Transaction
 from trioquorum.client.watches import Watcher, WatchEvent
@@ -48,6 +49,7 @@ __all__ = [
     "Dial",
     "EventType",
     "InvalidACLError",
+    "Kerberos",
     "LocalProtocolError",
     "NoAuthError",
     "NoChildrenForEphemeralsError",

@@ -3,7 +3,6 @@
 A client also follows the ensemble's member list, so that it survives the replacement of its initial servers.
 """
 
-import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -20,6 +19,7 @@ from trioquorum.client.client import CONFIG_NODE as CONFIG_NODE, Client
 from trioquorum.client.core import REQUEST_BYTES_MAX, State
 from trioquorum.client.dns_srv import parse_connect_string
 from trioquorum.client.failures import retry_call
+from trioquorum.client.login import Kerberos, Login, PasswordLogin
 from trioquorum.client.servers import (
     Server,
     listed,
@@ -33,7 +33,6 @@ from trioquorum.client.tasks import beside
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.wire.records import Acl
-from trioquorum.wire.sasl import DigestClient
 
 FIRST_CHECK_S: Final = 1.0
 """Delay before the member list is first read, so that short-lived clients never read it."""
@@ -63,10 +62,16 @@ def _set_event(changed: anyio.Event, _: object) -> None:
 
 
 def use_members(session: Session, members: list[tuple[str, int]]) -> None:
-    """Put ``members`` at the front of the session's server list, if they include the connected server."""
+    """Put ``members`` at the front of the session's server list, if they include the connected server.
+
+    A login that needs host names, as Kerberos does for the servers' principals, adopts no new IP addresses.
+    """
     present = session.dialer.server
     if not isinstance(present, Server) or present.tls is not None:
         return  # The list has no TLS ports.
+    if session.core.login.needs_host_names:
+        given = {each.host for each in session.dialer.given if isinstance(each, Server)}
+        members = [(host, port) for host, port in members if host in given or Server(host, port).addresses is not None]
     if (present.host, present.port) in members or session.dialer.remote in members:
         found = [Server(host, port) for host, port in members]
         wanted: list[Dial] = [*shuffled(found), *(each for each in session.dialer.given if each not in found)]
@@ -144,7 +149,7 @@ def connect(
     on_state: Callable[[State], object] | None = None,
     observer: Observer | None = None,
     read_only: bool = False,
-    sasl: tuple[str, str] | None = None,
+    sasl: tuple[str, str] | Kerberos | None = None,
     chroot: str = "",
     renew: bool | None = False,
     wait: bool = True,
@@ -174,7 +179,6 @@ def connect(
         raise ConfigError("no server to connect to; specify at least one")
     if on_state is not None:
         require_sync(on_state, "on_state")
-    login = None if sasl is None else partial(_login, *sasl)
     session = partial(
         Session,
         dials,
@@ -183,7 +187,7 @@ def connect(
         on_state,
         observer,
         read_only=read_only,
-        login=login,
+        create_login=_choose_login(sasl, dials),
         renew=renew,
         request_bytes_max=request_bytes_max,
         default_acl=OPEN_ACL if default_acl is None else _validate_default_acl(default_acl),
@@ -200,7 +204,7 @@ def connect_tcp(
     connect_timeout_ms: int = CONNECT_TIMEOUT_MS,
     on_state: Callable[[State], object] | None = None,
     read_only: bool = False,
-    sasl: tuple[str, str] | None = None,
+    sasl: tuple[str, str] | Kerberos | None = None,
     tls: ssl.SSLContext | None = None,
     renew: bool | None = None,
     wait: bool = True,
@@ -230,14 +234,13 @@ def connect_tcp(
             chroot, all paths are relative to that znode. With ``dns-srv://name/chroot``, the servers are the SRV
             records of ``name``, which are looked up again if no server accepts the client.
         session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
-        request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
-            session timeout.
+        request_timeout_ms: A call's wait for a connection, and again for its reply; by default the session timeout.
         on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
             that this function or a watcher raises are logged.
         read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads
             without a quorum. Such a server may return stale data, and refuses writes with the code NOTREADONLY. A
             client that already has a session cannot use it, and waits for a quorum.
-        sasl: A user name and password for SASL DIGEST-MD5. A rejection ends the session with ``AuthFailedError``.
+        sasl: ``Kerberos()``, or a user name and password for DIGEST-MD5. A rejected login raises ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
         renew: True always starts a new session when the session expires, and False never does. See above for None.
         wait: With False, the block starts at once and the client connects in the background.
@@ -245,7 +248,7 @@ def connect_tcp(
         default_acl: Replaces ``OPEN_ACL`` for the znodes, and their parents, that are created without an ``acl``.
 
     Raises:
-        ConfigError: ``hosts``, ``tls`` or ``default_acl`` is invalid.
+        ConfigError: ``hosts``, ``tls`` or ``default_acl`` is invalid, or ``sasl`` needs an extra that is missing.
         ConnectFailed: no session was established within ``connect_timeout_ms``.
     """
     dials, chroot = parse_connect_string(hosts, tls)
@@ -275,5 +278,10 @@ def _validate_default_acl(acl: object) -> tuple[Acl, ...]:
     return tuple(acl)
 
 
-def _login(user: str, password: str) -> DigestClient:
-    return DigestClient(user, password, secrets.token_hex(16))
+def _choose_login(sasl: tuple[str, str] | Kerberos | None, dials: Sequence[Dial]) -> Callable[[], Login]:
+    """Return a function that creates the login of one client."""
+    if isinstance(sasl, Kerberos):
+        from trioquorum.client.kerberos import create_login_factory
+
+        return create_login_factory(sasl.service, dials)
+    return Login if sasl is None else partial(PasswordLogin, *sasl)

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from trioquorum.client.advice import add_refusal_advice
+from trioquorum.client.login import NO_LOGIN, Login
 from trioquorum.client.loss import CLOSED
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
 from trioquorum.errors import Code, LinkClosed, LocalProtocolError, PeerProtocolError, RequestFailed
@@ -32,7 +33,7 @@ from trioquorum.wire.records import (
     WatcherEvent,
     Xid,
 )
-from trioquorum.wire.sasl import DigestClient, SaslFailed
+from trioquorum.wire.sasl import SaslClient, SaslFailed
 
 T = TypeVar("T")
 Decode = Callable[[bytes, int], tuple[T, int]]
@@ -64,17 +65,17 @@ class Core:
         timeout_ms: int,
         *,
         read_only: bool = False,
-        login: Callable[[], DigestClient] | None = None,
+        login: Login = NO_LOGIN,
         request_bytes_max: int = REQUEST_BYTES_MAX,
     ) -> None:
         self._request_bytes_max = request_bytes_max
         self._reply_bytes_max = max(REPLY_BYTES_MAX, request_bytes_max + (64 << 10))
         self._read_only = read_only
-        self._login = login
-        self._exchange: DigestClient | None = None
+        self.login = login
+        self._exchange: SaslClient | None = None
         self.state = State.CONNECTING
         self.end_reason = ""
-        """The driver's explanation of why the session has ended for good, if the error code is not enough."""
+        """The explanation of why the session has ended for good, if the error code is not enough."""
         self.session = 0
         self.password = _NO_PASSWORD
         self.timeout_ms = timeout_ms
@@ -183,6 +184,7 @@ class Core:
 
         Raises:
             PeerProtocolError: the connection must be dropped; the effects yielded so far remain valid.
+            LinkClosed: the handshake has failed on this connection, but may succeed on another.
         """
         for payload in self._splitter.feed(received):
             if self.state is not _CONNECTED and self.state.ended:
@@ -208,30 +210,32 @@ class Core:
         self.session = answer.session
         self.password = answer.password or _NO_PASSWORD
         self._granted_state = State.CONNECTED_READ_ONLY if payload[end:] == b"\1" else State.CONNECTED
-        if self._login is None:
+        self._exchange = self.login.begin()
+        if self._exchange is None:
             yield self._on_connected()
         else:
-            self._exchange = self._login()
             self._emit_token(self._exchange.step(None))
 
     def _emit_token(self, token: bytes) -> None:
         self._xid = self._xid + 1 if self._xid < _XID_MAX else 1
         self._emit(self._xid, Op.SASL, SaslToken(token).encode())
 
-    def _on_sasl_reply(self, exchange: DigestClient, payload: bytes) -> Iterator[Effect]:
+    def _on_sasl_reply(self, exchange: SaslClient, payload: bytes) -> Iterator[Effect]:
         """Process the server's next SASL token. A server without SASL support counts as an authentication failure."""
         if len(payload) < _REPLY_HEADER.size:
             raise PeerProtocolError(f"truncated reply of {len(payload)} bytes")
         _, _, err = _REPLY_HEADER.unpack_from(payload)
-        token = None if err else SaslToken.decode_from(payload, _REPLY_HEADER.size)[0].token
+        token = None if err else SaslToken.decode_from(payload, _REPLY_HEADER.size)[0].token or b""
         try:
             answer = None if token is None else exchange.step(token)
         except SaslFailed:
             answer = None
         if answer is None:
+            self.end_reason = self.login.on_rejected()
             yield from self.end_session(State.AUTH_FAILED)
         elif exchange.done:
             self._exchange = None
+            self.login.on_accepted()
             yield self._on_connected()
         else:
             self._emit_token(answer)
@@ -365,7 +369,7 @@ class Core:
         core = Core(
             self._requested_timeout_ms,
             read_only=self._read_only,
-            login=self._login,
+            login=self.login,
             request_bytes_max=self._request_bytes_max,
         )
         core.last_zxid = self.last_zxid

@@ -53,7 +53,10 @@ async def four_letter_word(
 async def _connect(host: str, port: int, tls: ssl.SSLContext | None) -> ByteStream:
     if tls is None:
         return await anyio.connect_tcp(host, port)
-    return await anyio.connect_tcp(host, port, ssl_context=tls, tls_standard_compatible=False)
+    try:
+        return await anyio.connect_tcp(host, port, ssl_context=tls, tls_standard_compatible=False)
+    except (anyio.EndOfStream, anyio.BrokenResourceError):  # Only some versions of Python raise an SSLError instead.
+        raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the server closed the connection") from None
 
 
 def unverified_tls_context() -> ssl.SSLContext:

@@ -25,7 +25,7 @@ RESULT_AGE_MAX_S: Final = 60.0
 
 
 class Lookup(Generic[T]):
-    """A repeatable DNS query, with at most one run in flight.
+    """A repeatable blocking query, to DNS or for a Kerberos ticket, with at most one run in flight.
 
     A cancelled caller leaves its run to the next caller, so a lookup may take longer than a connection attempt.
     """

@@ -1,33 +1,44 @@
-"""Recognizes a refused certificate in the description of a failed connection.
+"""Describes a refused certificate for the reports of the commands that query several servers.
 
-Such a server is running and may have a quorum, so a message must name the certificate instead of those two causes.
+Such a server is running and may have a quorum, so a report must name the certificate instead of those two causes.
 """
 
 import re
+import ssl
 from typing import Final
 
-# Each pattern matches OpenSSL's wording, and that of the commands' own messages.
-_SERVER_CERTIFICATE: Final = re.compile(r"certificate verify failed|its certificate is refused")
-_CLIENT_CERTIFICATE: Final = re.compile(
-    r"alert (\w+ )?(certificate|unknown ca|access denied|decrypt error|handshake failure)|it refuses our certificate"
-)
+from trioquorum.client.connect_failures import CERTIFICATE_ADVICE, Cause, find_certificate_cause
+
+_SERVER_REFUSED: Final = "its certificate is refused"
+_CLIENT_REFUSED: Final = "it refuses our certificate"
 
 
-def certificate_advice(reason: str) -> str:
-    """Return the advice for a command's user if ``reason`` is a refused certificate, or an empty string."""
-    if _SERVER_CERTIFICATE.search(reason):
-        is_for_another_address = "certificate is not valid for" in reason
-        return (
-            "connect to an address that the certificate contains" if is_for_another_address else "check --tls-authority"
-        )
-    return "check --tls-certificate" if _CLIENT_CERTIFICATE.search(reason) else ""
+def describe_ssl_error(error: BaseException) -> str:
+    """Return OpenSSL's reason for ``error``, without the source location that Python adds."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message.rstrip(".")
+    return str(getattr(error, "reason", None) or error).lower().replace("_", " ")
 
 
-def is_certificate_refusal(reason: str) -> bool:
-    """Return whether ``reason`` says that either end has refused the other's certificate."""
-    return bool(certificate_advice(reason))
+def describe_certificate_refusal(error: BaseException) -> str:
+    """Return which certificate was refused and what to check, or an empty string if ``error`` is of another kind."""
+    if (cause := find_certificate_cause(error)) is None:
+        return ""
+    refusal = _CLIENT_REFUSED if cause is Cause.CLIENT_UNTRUSTED else _SERVER_REFUSED
+    return f"{refusal}: {describe_ssl_error(error)}; {CERTIFICATE_ADVICE[cause]}"
+
+
+def is_certificate_refusal(problem: str) -> bool:
+    """Return whether a ``problem`` of a report contains a result of ``describe_certificate_refusal``."""
+    return _SERVER_REFUSED in problem or _CLIENT_REFUSED in problem
 
 
 def add_certificate_advice(reason: str) -> str:
-    """Return ``reason``, followed by its ``certificate_advice`` if there is any."""
-    return f"{reason} ({advice})" if (advice := certificate_advice(reason)) else reason
+    """Return ``reason``, followed by the option to check if it describes a refused certificate."""
+    if re.search(f"certificate verify failed|{_SERVER_REFUSED}", reason):
+        cause = Cause.SERVER_MISNAMED if "certificate is not valid for" in reason else Cause.SERVER_UNTRUSTED
+    elif re.search(r"alert (\w+ )?(certificate|unknown ca|access denied|decrypt error|handshake failure)", reason):
+        cause = Cause.CLIENT_UNTRUSTED
+    else:
+        return reason
+    return f"{reason} ({CERTIFICATE_ADVICE[cause]})"

@@ -13,10 +13,7 @@ from typing import Any, Final
 from trioquorum.config.kerberos_names import NameRules
 from trioquorum.config.security import AuthSettings
 from trioquorum.errors import ConfigError
-from trioquorum.wire.sasl import SaslFailed
-
-NO_SECURITY_LAYER: Final = b"\x01\x00\x00\x00"
-"""The offer of no security layer: only authentication is protected, so the maximum buffer size is 0."""
+from trioquorum.wire.sasl import NO_SECURITY_LAYER, SaslFailed
 
 REPLAY_CACHE: Final = "kerberos.rcache2"
 """The name of the replay cache in the data directory."""

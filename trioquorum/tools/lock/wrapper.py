@@ -26,7 +26,6 @@ from trioquorum.client import Client, State
 from trioquorum.client.recipes import Lock, LockHandle, TimedLease
 from trioquorum.client.recipes.handles import get_hold
 from trioquorum.client.recipes.retry import retry_call, watch_for_change
-from trioquorum.client.tls_refusals import add_certificate_advice, is_certificate_refusal
 from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.process.lifecycle import notice
 from trioquorum.process.printable import printable
@@ -166,7 +165,8 @@ class Wrapper:
             outage_s = client.shared_session.clock.now() - began_at if client.state is State.CONNECTING else 0.0
             if outage_s >= timeout_s and dialer.failure not in reported:
                 reported.add(dialer.failure)
-                problem = f"no connection for {outage_s:.0f} s; last attempt: {add_certificate_advice(dialer.failure)}"
+                failure = dialer.main_failure.describe_for_command()
+                problem = f"no connection for {outage_s:.0f} s; last attempt: {failure}"
                 report(printable(f"still waiting for {self._job.path}: {problem}"))
             await trio.sleep(timeout_s - outage_s % timeout_s)
 
@@ -289,11 +289,12 @@ class Wrapper:
 
 
 def _describe_refusal(client: Client) -> str:
-    """Describe the refused login or certificate that keeps ``client`` disconnected, or return an empty string."""
+    """Describe the login, ticket or certificate that keeps ``client`` disconnected, or return an empty string."""
+    session = client.shared_session
     if client.state is State.AUTH_FAILED:
-        return "authentication failed; check the user name and password in --auth-file"
-    failure = client.shared_session.failure
-    return f"cannot reconnect to {add_certificate_advice(failure)}" if is_certificate_refusal(failure) else ""
+        return f"authentication failed; {session.core.end_reason or 'check the user name and password in --auth-file'}"
+    failure = session.dialer.main_failure
+    return f"cannot reconnect to {failure.describe_for_command()}" if failure.cause.is_about_credentials else ""
 
 
 def die_of_sigint() -> None:

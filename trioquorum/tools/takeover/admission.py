@@ -50,12 +50,14 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
 
     ``requires_certificate`` is ``None`` on a plain port. If it is true, the other results are those of a client with
     the operator's certificate. ``sasl_login`` is the user name and password that the server accepted, if one was given.
+    ``accepts_kerberos`` is true if it accepted the operator's Kerberos ticket.
     """
 
     requires_certificate: bool | None = None
     requires_login: bool | None = None
     ignores_acls: bool | None = None
     sasl_login: tuple[str, str] | None = None
+    accepts_kerberos: bool = False
 
     @property
     def protections(self) -> dict[str, bool | None]:
@@ -130,6 +132,8 @@ def changed_behaviour(live: Behaviour, config: ServerConfig) -> Iterator[str]:
         if live.ignores_acls and live.requires_certificate:
             remedy = f"set X509AuthenticationProvider.superUser if your certificate is a superuser's, or else {remedy}"
         yield f"the servers {'ignore' if live.ignores_acls else 'check'} ACLs, unlike this file; {remedy}"
+    if live.accepts_kerberos and not config.auth.kerberos_keytab:
+        yield "the servers accept Kerberos logins, unlike this file; check java.security.auth.login.config"
     if live.sasl_login is not None:
         user, password = live.sasl_login
         first, second = config.auth.sasl_users, config.auth.sasl_second_passwords

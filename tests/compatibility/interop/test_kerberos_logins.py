@@ -1,0 +1,391 @@
+"""Our clients and commands log in with Kerberos, at our servers and at ZooKeeper's, with a real KDC.
+
+Each server has its own host name, principal and keytab. The member list has IP addresses, which have no principals.
+"""
+
+import re
+import socket
+import threading
+import time
+from contextlib import ExitStack
+from functools import partial
+
+import anyio
+import pytest
+
+from tests.client.kit import BACKENDS
+from tests.compatibility.interop.kdc import CLIENT, LOCALHOST, REALM, call, needs_kdc
+from tests.kit.command_line import run
+from tests.kit.launcher import (
+    HOST,
+    Zookeeper,
+    ZookeeperGroup,
+    free_ports,
+    java_missing,
+    port_tables,
+    wait_until,
+)
+from tests.kit.samples import sample
+from tests.tools.lock.kit import Wrappers, finish
+from trioquorum.client import Acl, AuthFailedError, ConnectFailed, Kerberos, Perm, State, connect, connect_tcp
+from trioquorum.client.blocking import Client, Lock
+
+pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long, needs_kdc]
+
+JAAS_FILE = "java.security.auth.login.config"
+PROVIDER = "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
+REQUIRED = {"zookeeper.sessionRequireClientSASLAuth": "true"}
+KINDS = ["ours", pytest.param("java", marks=pytest.mark.nightly)]
+PATIENT = {"connect_timeout_ms": 60_000, "session_timeout_ms": 30_000}
+
+
+def create_server(kdc, kind, folder, port, name, lines=(), properties=REQUIRED, my_id=None):
+    """Return a server with the principal ``zookeeper/NAME``, or without SASL if ``name`` is None."""
+    folder.mkdir()
+    properties = dict(properties)
+    if name is not None:
+        principal = f"zookeeper/{name}@{REALM}"
+        if principal != LOCALHOST:
+            kdc.add_keytab(name, principal)
+        (folder / "jaas.conf").write_text(f"Server {{ {kdc.format_login_module(name, principal)} }};")
+        properties[JAAS_FILE] = str(folder / "jaas.conf")
+    if kind == "java":
+        if reason := java_missing():
+            pytest.skip(reason)
+        (folder / "hosts").write_text(f"{HOST} localhost {name} {socket.gethostname()}\n")
+        properties |= {"java.security.krb5.conf": kdc.variables["KRB5_CONFIG"], "jdk.net.hosts.file": folder / "hosts"}
+    lines = ["tickTime=500", "maxSessionTimeout=30000", "4lw.commands.whitelist=*", PROVIDER, *lines]
+    return Zookeeper(kind, folder, port, lines, my_id=my_id, properties=properties)
+
+
+class NamedEnsemble(ZookeeperGroup):
+    """Three servers that require a Kerberos login, on the hosts ``zk1.test`` to ``zk3.test``."""
+
+    def __init__(self, kdc, kind, folder):
+        client, quorum, election = port_tables((1, 2, 3), 3)
+        self.lines = ["initLimit=40", "syncLimit=20"]
+        self.lines += [f"server.{i}={HOST}:{quorum[i]}:{election[i]};{HOST}:{client[i]}" for i in client]
+        super().__init__(
+            {
+                i: create_server(kdc, kind, folder / f"{i}", client[i], f"zk{i}.test", self.lines, my_id=i)
+                for i in client
+            }
+        )
+        self.hosts = ",".join(map(self.host, self.ids))
+
+    def host(self, i):
+        return f"zk{i}.test:{self.ports[i]}"
+
+
+@pytest.fixture(scope="module", params=KINDS)
+def running(request, kdc, tmp_path_factory):
+    with NamedEnsemble(kdc, request.param, tmp_path_factory.mktemp("kerberos")) as ensemble:
+        yield ensemble
+
+
+@pytest.fixture
+def servers(running, kdc):
+    """Return the module's ensemble, with all servers serving, and only a fresh initial ticket in the cache."""
+    for i in set(running.ids) - set(running.processes):
+        running.start(i)
+    running.wait_serving()
+    wait_until("no earlier request for a ticket can add one to the cache", lambda: not count_threads())
+    kdc.kinit()
+    return running
+
+
+@pytest.fixture(autouse=True)
+def _test_names(monkeypatch):
+    """Resolve every name under ``.test`` to the loopback address."""
+    real = socket.getaddrinfo
+
+    def resolve(host, *args, **options):
+        name = host.decode() if isinstance(host, bytes) else host or ""
+        return real(HOST if name.endswith(".test") else host, *args, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+
+
+@pytest.fixture
+def auth_file(tmp_path):
+    (tmp_path / "login").write_text("kerberos:zookeeper\n")
+    return "--auth-file", tmp_path / "login"
+
+
+def count_threads():
+    """Return the number of the clients' threads that wait for DNS or the KDC."""
+    return sum(each.name == "trioquorum DNS" for each in threading.enumerate())
+
+
+def open_client(hosts, service="zookeeper", **options):
+    return Client(hosts, sasl=Kerberos(service), **PATIENT | options)
+
+
+def list_identities(client):
+    return [each.user for each in client.who_am_i() if each.scheme == "sasl"]
+
+
+def reconnect(client):
+    """Break the client's connection, as the network would."""
+    client._shared.run(partial(disconnect, client._client.shared_session))
+
+
+async def disconnect(session):
+    changed = anyio.Event()
+    with session.listening(lambda _: changed.set()):
+        session.dialer.disconnect("the test breaks the connection")
+        await changed.wait()
+
+
+# Logins
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_async_clients_of_one_connection_log_in_with_their_own_tokens(servers, backend):
+    connection, found = connect_tcp(servers.host(1), sasl=Kerberos(), **PATIENT), []
+
+    async def log_in():
+        client = await connection.start()
+        found.extend(each.user for each in await client.who_am_i() if each.scheme == "sasl")
+        await client.close()
+
+    async def main():
+        async with anyio.create_task_group() as tasks:
+            for _ in range(3):
+                tasks.start_soon(log_in)
+
+    anyio.run(main, backend=backend)
+    assert found == [CLIENT] * 3
+
+
+def test_keytab_needs_no_kinit(servers, kdc, monkeypatch):
+    call("kdestroy")
+    monkeypatch.setenv("KRB5_CLIENT_KTNAME", str(kdc.folder / "client.keytab"))
+    with open_client(servers.hosts) as client:
+        assert list_identities(client) == [CLIENT]
+
+
+def test_whole_principal_needs_no_host_name(servers):
+    principal = f"zookeeper/zk2.test@{REALM}"
+    with open_client(f"{HOST}:{servers.ports[2]}", principal) as client:
+        assert list_identities(client) == [CLIENT]
+
+    async def main():
+        async with connect(lambda: anyio.connect_tcp(HOST, servers.ports[2]), sasl=Kerberos(principal)) as client:
+            return await client.exists("/")
+
+    assert anyio.run(main)
+
+
+COMMANDS = [
+    "get /private",
+    "ls /private",
+    "stat /private",
+    "set /private new",
+    "export /private --no-types",
+    "members",
+    "prompt",
+]
+
+
+def test_commands_log_in(servers, auth_file):
+    with open_client(servers.hosts) as client:
+        client.create("/private", b"old", acl=[Acl(Perm.ALL, "sasl", CLIENT)])
+    for command in COMMANDS:
+        code, _, errors = run(*command.split(), "-E", servers.hosts, "--wait", 60, *auth_file)
+        assert code == 0, (command, errors)
+    code, _, errors = run("get", "/private", "-E", servers.hosts, "--wait", 60)
+    assert (code, "kerberos:zookeeper" in errors) == (6, True), errors
+
+
+def test_takeover_checks_with_the_login(servers, auth_file, tmp_path):
+    def check(*options, jaas=True):
+        lines = [each.replace(f";{HOST}", f";zk{each[7]}.test") for each in servers.lines]
+        lines += ["dataDir=/nowhere", "sessionRequireClientSASLAuth=true"] if jaas else ["dataDir=/nowhere"]
+        lines += [f"{JAAS_FILE}={servers.servers[1].folder}/jaas.conf"] if jaas else []
+        (tmp_path / "zoo.cfg").write_text("\n".join(lines))
+        code, output, errors = run("takeover", tmp_path / "zoo.cfg", *options)
+        return code, output + errors
+
+    code, output = check()
+    assert (code, "without a sync" in output, "kerberos:zookeeper" in output) == (0, True, True), output
+    code, output = check(*auth_file)
+    assert (code, "without a sync" in output) == (0, False), output
+    code, output = check(*auth_file, jaas=False)
+    assert (code, "the servers accept Kerberos logins, unlike this file" in output) == (1, True), output
+
+
+@pytest.mark.nightly
+def test_takeover_names_a_missing_ticket(servers, auth_file, tmp_path):
+    lines = [each.replace(f";{HOST}", f";zk{each[7]}.test") for each in servers.lines]
+    (tmp_path / "zoo.cfg").write_text("\n".join([*lines, "dataDir=/nowhere"]))
+    call("kdestroy")
+    code, output, _ = run("takeover", tmp_path / "zoo.cfg", *auth_file)
+    assert code == 1
+    for i in servers.ids:
+        assert re.search(rf"in the way: server {i} .*no Kerberos ticket for zookeeper/zk{i}", output), output
+
+
+# Missing tickets
+
+
+def expire_ticket(kdc):
+    kdc.kinit("-l", "1s")
+    time.sleep(2.1)
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        ("no ticket", "No Kerberos credentials available"),
+        ("expired ticket", "expired"),
+        ("unknown principal", "not found in Kerberos database"),
+        ("frozen KDC", "timed out waiting for a Kerberos ticket; check the KDC"),
+    ],
+)
+def test_command_names_why_it_has_no_ticket(servers, kdc, auth_file, fault, cause):
+    hosts = f"other.test:{servers.ports[1]}" if fault == "unknown principal" else servers.host(1)
+    with ExitStack() as stack:
+        if fault == "no ticket":
+            call("kdestroy")
+        elif fault == "expired ticket":
+            expire_ticket(kdc)
+        elif fault == "frozen KDC":
+            stack.enter_context(kdc.frozen())
+        code, _, errors = run("ls", "/", "-E", hosts, "--wait", 1.5, *auth_file)
+    assert (code, "trioquorum serve" in errors) == (4, False), errors
+    assert cause in errors, f"too slow, or the wrong cause: {errors}"
+
+
+def test_silent_server_is_not_blamed_on_the_kdc(kdc):
+    kdc.kinit()
+    with socket.create_server((HOST, 0)) as silent, pytest.raises(ConnectFailed) as caught:
+        open_client(f"localhost:{silent.getsockname()[1]}", connect_timeout_ms=1500).start()
+    assert "timed out waiting for a response" in str(caught.value), "too slow, or the wrong cause"
+
+
+def test_expired_ticket_fails_only_the_attempts_until_the_next_kinit(servers, kdc):
+    with open_client(servers.hosts) as client, Lock(client, "/renewed") as handle:
+        session = client.session
+        expire_ticket(kdc)
+        assert list_identities(client) == [CLIENT], "an established connection ignores the expiry"
+        reconnect(client)
+        wait_until("the client names the ticket", lambda: "expired" in client.failure)
+        assert client.state is State.CONNECTING
+        kdc.kinit()
+        assert (list_identities(client), client.session) == ([CLIENT], session)
+        assert not handle.lost, "too slow"
+
+
+def test_client_without_a_ticket_does_not_keep_its_session_alive(servers, kdc):
+    with (
+        open_client(servers.hosts) as observer,
+        open_client(servers.hosts, session_timeout_ms=3000, renew=True) as client,
+    ):
+        client.create("/alive", ephemeral=True)
+        observer.sync("/")
+        session = client.session
+        call("kdestroy")
+        reconnect(client)
+        wait_until("the session expires", lambda: not observer.exists("/alive"), 30)
+        kdc.kinit()
+        wait_until("a new session", lambda: client.state is State.CONNECTED and client.session != session)
+        assert list_identities(client) == [CLIENT]
+
+
+def test_frozen_kdc_occupies_one_thread_per_host_and_only_delays_the_login(servers, kdc):
+    with ExitStack() as stack:
+        with kdc.frozen():
+            client = stack.enter_context(open_client(servers.hosts, session_timeout_ms=1500, wait=False))
+            wait_until("every host has a thread", lambda: count_threads() >= 3)
+            time.sleep(1.5)  # Each server is tried again meanwhile.
+            assert "check the KDC" in client.failure
+            wait_until("only the threads for the tickets are left", lambda: count_threads() == 3, 5)
+        wait_until("the client connects", lambda: client.state is State.CONNECTED)
+
+
+def test_failover_needs_no_kdc(servers, kdc):
+    with open_client(servers.hosts) as client, Lock(client, "/failover") as handle:
+        dialer, session = client._client.shared_session.dialer, client.session
+        wait_until("tickets for all servers", lambda: all(f"zk{i}.test" in call("klist") for i in servers.ids))
+        with kdc.frozen():
+            servers.kill(killed := int(dialer.server.host[2]))
+            client.retry(client.create, "/failed-over")
+            assert (list_identities(client), client.session) == ([CLIENT], session)
+        assert not handle.lost, "too slow"
+        assert dialer.server.host != f"zk{killed}.test"
+        assert {each.host for each in dialer.dials} == {f"zk{i}.test" for i in servers.ids}
+
+
+# Rejected tickets
+
+
+@pytest.fixture
+def outdate_keytab(servers, kdc):
+    """Return a function that changes a server's key only in the KDC. The server gets a valid keytab after the test."""
+    outdated = []
+
+    def outdate(i):
+        outdated.append(i)
+        kdc.add_keytab("unused", f"zookeeper/zk{i}.test")
+        kdc.kinit()
+
+    yield outdate
+    for i in outdated:
+        kdc.add_keytab(f"zk{i}.test", f"zookeeper/zk{i}.test")
+
+
+def test_client_ends_only_if_every_server_rejects_it(servers, outdate_keytab, auth_file):
+    outdate_keytab(1)
+    with open_client(servers.hosts) as client:
+        for _ in range(8):  # Each rotation through the servers includes a rejection, and these must not add up.
+            assert list_identities(client) == [CLIENT]
+            reconnect(client)
+        outdate_keytab(2)
+        reconnect(client)
+        assert list_identities(client) == [CLIENT]
+        outdate_keytab(3)
+        reconnect(client)
+        with pytest.raises(AuthFailedError, match=r"3 logins in a row failed.*zookeeper/zk\d.test.*keytab.*clock"):
+            client.exists("/")
+    code, _, errors = run("ls", "/", "-E", servers.host(1), "--wait", 60, *auth_file)
+    assert (code, "keytab" in errors, "password" in errors) == (6, True, False), errors
+
+
+@pytest.fixture
+def start_standalone(kdc, tmp_path):
+    with ExitStack() as stack:
+
+        def start(kind, name, properties):
+            server = create_server(kdc, kind, tmp_path / "server", *free_ports(1), name, properties=properties)
+            stack.callback(server.kill)
+            server.start()
+            server.wait_serving()
+            kdc.kinit()
+            return server
+
+        yield start
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    sample([(kind, name) for kind in ("ours", "java") for name in (None, "another.test")], long=[("ours", None)]),
+)
+def test_client_never_continues_without_its_login(start_standalone, kind, name):
+    """A server that allows failed logins would serve the client, although it has no SASL or another principal."""
+    server = start_standalone(kind, name, {"zookeeper.allowSaslFailedClients": "true"})
+    with pytest.raises(AuthFailedError, match="rejected the Kerberos ticket for zookeeper/localhost"):
+        open_client(f"localhost:{server.port}").start()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_lock_logs_in_and_names_the_missing_ticket_that_costs_the_lock(start_standalone, kind, auth_file):
+    server = start_standalone(kind, "localhost", REQUIRED)
+    with Wrappers(f"localhost:{server.port}") as wrappers:
+        holder = wrappers.start(*auth_file, "--session-timeout", 6, "--", "sh", "-c", "echo started; exec cat")
+        assert holder.stdout.readline() == "started\n"
+        call("kdestroy")
+        server.kill()
+        holder.wait(60)
+        code, _, errors = finish(holder)
+    assert (code, "no Kerberos ticket for zookeeper/localhost" in errors) == (76, True), errors
