@@ -1,6 +1,5 @@
 """Production launchers: the container's entrypoint and the systemd units."""
 
-import ast
 import os
 import re
 import shlex
@@ -123,13 +122,63 @@ def test_entrypoint_reports_unwritable_data_dir():
     assert done.stderr.startswith(f"entrypoint: user 1000 may not write to {folder}/data; give it to that user")
 
 
-def run_entrypoint_without_server(folder, **variables):
-    """Run the entry point with a ``trioquorum`` command that exits at once."""
+def run_entrypoint_without_server(folder, *arguments, **variables):
+    """Run the entry point with a ``trioquorum`` command that prints its arguments."""
     (folder / "bin").mkdir()
-    (folder / "bin/trioquorum").symlink_to(shutil.which("true"))
+    (folder / "bin/trioquorum").symlink_to(shutil.which("echo"))
     variables = environment(folder, **variables)
     variables["PATH"] = f"{folder}/bin:{variables['PATH']}"
-    return subprocess.run([ENTRYPOINT], env=variables, capture_output=True, text=True, timeout=30, check=False)
+    command = [ENTRYPOINT, *arguments]
+    return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=30, check=False)
+
+
+@pytest.mark.parametrize("escape", [r"\c", r"\n", r"\0101", "\\\\"])
+def test_entrypoint_interprets_no_escapes(tmp_path, escape):
+    (tmp_path / "data/version-2").mkdir(parents=True)
+    settings = [f"superUser=a{escape}b", "sessionRequireClientSASLAuth=true"]
+    run_entrypoint_without_server(tmp_path, ZOO_CFG_EXTRA=" ".join(settings))
+    assert (tmp_path / "data/zoo.cfg").read_text().splitlines()[-2:] == settings
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "myid", "added"),
+    [
+        ("--peers p", {"ZOO_MY_ID": 2, "JVMFLAGS": "-Xmx1g"}, None, "--id 2 --data-dir DATA"),
+        ("--peers=p", {}, 3, "--id 3 --data-dir DATA"),
+        ("--peers p", {}, None, "--data-dir DATA"),  # The server asks for the id.
+        ("--id 1 --peers p --data-dir=d", {"ZOO_MY_ID": 2}, None, ""),
+    ],
+)
+def test_entrypoint_serves_a_peers_toml_from_the_data_volume(tmp_path, arguments, variables, myid, added):
+    (tmp_path / "data/version-2").mkdir(parents=True)
+    if myid:
+        (tmp_path / "data/myid").write_text(f"{myid}\n")
+    done = run_entrypoint_without_server(tmp_path, *arguments.split(), **variables)
+    assert done.stdout.replace(str(tmp_path / "data"), "DATA").split() == f"serve {added} {arguments}".split()
+    assert not (tmp_path / "data/zoo.cfg").exists()
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"ZOO_SERVERS": "server.1=zoo1:2888:3888"},
+        {"ZOO_CFG_EXTRA": "sslQuorum=true"},
+        {"ZOO_AUTOPURGE_PURGEINTERVAL": 0},
+        {"SERVER_JVMFLAGS": "-Dzookeeper.sessionRequireClientSASLAuth=true"},
+    ],
+)
+def test_entrypoint_refuses_variables_that_a_peers_toml_would_ignore(tmp_path, variables):
+    done = run_entrypoint_without_server(tmp_path, "--peers", "p", **variables)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr.startswith(f"entrypoint: {next(iter(variables))} has no effect with --peers")
+
+
+def test_entrypoint_refuses_a_peers_toml_beside_separate_transaction_logs(tmp_path):
+    (tmp_path / "datalog/version-2").mkdir(parents=True)
+    (tmp_path / "datalog/version-2/log.1").touch()
+    done = run_entrypoint_without_server(tmp_path, "--peers", "p")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "has transaction logs" in done.stderr
 
 
 @pytest.mark.slow
@@ -215,6 +264,7 @@ FOREIGN_AND_OFFICIAL = [
     *(({"ZOO_SERVERS": separator.join(HOSTS)}, {"ZOO_CFG_EXTRA": OFFICIAL_SERVERS}) for separator in ",; \n"),
     ({"ZOO_SERVERS": "zoo1:2888:3888::1,zoo2:2888:3888::2"}, {"ZOO_CFG_EXTRA": "dynamicConfigFile=/conf/servers"}),
     ({"ZOOKEEPER_SERVERS": ";".join(HOSTS)}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
+    ({"ZOOKEEPER_SERVERS": "[2001:db8::1]:2888:3888;[2001:db8::2]:2888:3888"}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
     ({"ZOOKEEPER_SERVER_1": HOSTS[0], "ZOOKEEPER_SERVER_2": HOSTS[1]}, {"ZOO_SERVERS": OFFICIAL_SERVERS}),
     *(({"ZOO_ENABLE_AUTH": value}, {"JVMFLAGS": JAAS}) for value in ("yes", "True", "1")),
     *(({"ZOO_SERVER_USERS": "kafka"}, {name: JAAS}) for name in java_options.VARIABLES),
@@ -257,6 +307,7 @@ def test_entrypoint_refuses_another_images_variables_unless_they_are_replaced(tm
         {"ZOOKEEPER_SERVERS": "zoo1:2888:3888;"},
         {"ZOOKEEPER_SERVERS": ""},
         {"ZOOKEEPER_SERVERS": "zoo1:2181,zoo2:2181"},
+        {"ZOOKEEPER_SERVERS": "[2001:db8:1:2::1]:2181,[2001:db8:1:2::2]:2181"},
         {"ZOO_SERVERS": HOSTS[0], "ZOOKEEPER_SERVER_1": HOSTS[0]},
         {"ZOO_ENABLE_AUTH": "no", "ZOO_SERVER_USERS": "kafka", "ZOO_ENABLE_QUORUM_AUTH": "false"},
         {"KAFKA_OPTS": JAAS, "ZOOKEEPER_CLIENT_PORT": 2181},
@@ -344,11 +395,22 @@ def test_server_unit_offers_no_writable_directory_that_a_restart_erases():
     assert not [it for it in lines if it.startswith(("PrivateTmp=", "DynamicUser=", "TemporaryFileSystem="))]
 
 
+def read_manifest():
+    """Return the specs of the shipped manifest's objects by kind and name."""
+    objects = yaml.safe_load_all((OPS / "container/kubernetes.yaml").read_text())
+    return {(each["kind"], each["metadata"]["name"]): each.get("spec") for each in objects}
+
+
+def read_server_container():
+    """Return the command and the environment of the shipped manifest's servers."""
+    (container,) = read_manifest()["StatefulSet", "zookeeper"]["template"]["spec"]["containers"]
+    return container["command"], {each["name"]: each["value"] for each in container["env"]}
+
+
 def test_pod_passes_its_arguments_to_the_entrypoint():
-    manifest = (OPS / "container/kubernetes.yaml").read_text()
-    command = ast.literal_eval(next(it for it in manifest.splitlines() if "/entrypoint" in it).partition(": ")[2])
+    command, variables = read_server_container()
     words = [it.replace("/entrypoint", "echo $ZOO_MY_ID") for it in (*command, "--resync")]
-    assert subprocess.check_output(words, env=os.environ | {"HOSTNAME": "zookeeper-1"}) == b"2 --resync\n"
+    assert subprocess.check_output(words, env=os.environ | variables | {"HOSTNAME": "zookeeper-1"}) == b"2 --resync\n"
 
 
 @pytest.mark.slow
@@ -376,21 +438,20 @@ def test_entrypoint_refuses_an_empty_variable(tmp_path, name):
 
 @pytest.mark.parametrize("file", ["docs/containers.md", "container/kubernetes.yaml"])
 def test_kubernetes_clients_are_given_a_stable_address_for_every_server(file):
-    manifest = (OPS / "container/kubernetes.yaml").read_text()
-    pods = re.findall(r"server\.\d+=([\w-]+)\.", manifest)
+    pods = re.findall(r"server\.\d+=([\w-]+)\.", read_server_container()[1]["ZOO_SERVERS"])
     assert len(pods) == 3
     assert ",".join(f"{pod}:2181" for pod in pods) in (OPS / file).read_text()
     for pod in pods:
-        (service,) = (part for part in manifest.split("\n---\n") if f"metadata: {{name: {pod}}}" in part)
-        assert f"selector: {{statefulset.kubernetes.io/pod-name: {pod}}}" in service
-        assert "publishNotReadyAddresses: true" in service
+        service = read_manifest()["Service", pod]
+        assert service["selector"] == {"statefulset.kubernetes.io/pod-name": pod}
+        assert service["publishNotReadyAddresses"] is True
         assert "clusterIP" not in service
 
 
 def read_drain_protections(file, name):
     """Return the parts of a manifest that keep a quorum while nodes are drained, with ``name`` replaced."""
     text = re.sub(rf"(?<=: ){name}\b", "NAME", (OPS / "container" / file).read_text())
-    specs = {each["kind"]: each["spec"] for each in yaml.safe_load_all(text)}
+    specs = {each["kind"]: each.get("spec") for each in yaml.safe_load_all(text)}
     template = specs["StatefulSet"]["template"]
     return {
         "labels": template["metadata"]["labels"],

@@ -25,6 +25,11 @@ def test_kubernetes_does_not_pull_the_image_from_a_public_registry(manifest):
     assert re.search(r"image: localhost/\S+.*\n +imagePullPolicy: IfNotPresent\n", manifest.text)
 
 
+def test_image_has_the_entry_point_at_the_path_of_zookeepers_image():
+    last_stage = (ROOT / "ops/container/Containerfile").read_text().rpartition("\nFROM ")[2]
+    assert "RUN ln -s /entrypoint /docker-entrypoint.sh" in last_stage.splitlines()
+
+
 def test_systemd_never_stops_restarting_the_server():
     unit_section = (ROOT / "ops/systemd/trioquorum.service").read_text().partition("[Service]")[0]
     assert "StartLimitIntervalSec=0" in unit_section.splitlines()
