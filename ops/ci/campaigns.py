@@ -205,9 +205,10 @@ def containers(night: Night) -> Iterator[Step]:
     """The shipped deployments, whose servers are killed and restarted while clients write.
 
     No acknowledged write may be lost. A slice builds the images and runs one deployment. The campaign installs podman,
-    containerd and Kubernetes, and has been run only with version 1 of control groups.
+    containerd, Kubernetes and Helm, and has been run only with version 1 of control groups.
     """
-    deployments = ("compose", "programs api-server", "compose-app", "programs kubelet", "programs locks", "systemd")
+    kubernetes = (f"programs {stage}" for stage in ("api-server", "kubelet", "locks", "helm"))
+    deployments = ("compose", "compose-app", "systemd", *kubernetes)
     stages = " ".join(deployments[number - 1] for number in night.slices(len(deployments)))
     yield Step("stages", f"python -m {INTEROP}.containers --install images {stages}", realtime=True)
 

@@ -26,6 +26,7 @@ OF_OTHERS = {
     "cp",
     "curl",
     "echo",
+    "helm",
     "keytool",
     "kubectl",
     "openssl",

@@ -50,11 +50,8 @@ NOT_RUN = {
     ("ops/docs/tls.md", "certificate_file"): "the same",
     ("ops/docs/containers.md", "podman build"): "needs podman; ops/nightly containers builds and runs the image",
     ("ops/docs/containers.md", "podman-compose"): "the same",
-    ("ops/docs/containers.md", "kubectl apply"): "the same",
-    ("ops/docs/containers.md", "kubectl exec"): "needs Kubernetes",
-    ("ops/docs/containers.md", "first-backup"): "the same",
-    ("ops/docs/containers.md", "--replicas=0"): "the same",
-    ("ops/docs/containers.md", "--replicas=3"): "the same",
+    ("ops/docs/containers.md", "helm "): "needs Kubernetes; ops/nightly containers runs it",
+    ("ops/docs/containers.md", "kubectl "): "the same",
     (
         "ops/docs/migrate.md",
         "takeover /etc/zookeeper/zoo.cfg\n",

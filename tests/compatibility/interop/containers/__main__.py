@@ -16,7 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.compatibility.interop.containers import cluster, compose, images, locks, manifests, sandbox, units
+from tests.compatibility.interop.containers import chart, cluster, compose, images, locks, manifests, sandbox, units
 from tests.compatibility.interop.containers.commands import attempt, report
 
 STAGES = {
@@ -28,6 +28,7 @@ STAGES = {
     "api-server": manifests.validate_manifests,
     "kubelet": manifests.run_manifests,
     "locks": locks.hold_locks,
+    "helm": chart.run_scenarios,
 }
 ONLINE_STAGES = ("images", "programs")
 

@@ -10,11 +10,15 @@ from tests.compatibility.interop.containers import images
 from tests.compatibility.interop.containers.commands import attempt, report, run, start_daemon, wait_for
 from tests.compatibility.interop.containers.sandbox import HOST_ADDRESS, replace_file
 
-PACKAGES = ("kubernetes-server=1.34", "kubernetes-node=1.34", "kubernetes-client=1.34", "etcd", "coredns")
+PACKAGES = (
+    *("kubernetes-server=1.34", "kubernetes-node=1.34", "kubernetes-client=1.34"),
+    *("etcd", "coredns", "kubernetes-helm=4"),
+)
 NODE = "node"
 POD_NETWORK = "10.244.0.0/24"
 SERVICE_NETWORK = "10.96.0.0/24"
 DNS_ADDRESS = "192.0.2.53"
+STORAGE_CLASS = "local"
 PAUSE_IMAGE = "localhost/pause:latest"
 SCRIPT_TIMEOUT_S = 900
 
@@ -40,7 +44,7 @@ def install_programs(cache, _scratch):
 
 
 class Cluster:
-    """Starts the components of the cluster, and runs kubectl against it. Each component logs to ``scratch``."""
+    """Starts the components of the cluster, and runs kubectl and Helm against it. Each logs to ``scratch``."""
 
     def __init__(self, cache, scratch):
         self._programs = cache / "kubernetes/bin"
@@ -59,9 +63,18 @@ class Cluster:
         return json.loads(self.run("get", *arguments, "--output=json"))
 
     def run_script(self, script, *options, cwd):
-        """Run shell commands that must succeed, and return their output. Their kubectl gets ``options``."""
-        kubectl = shlex.join(map(str, (*self._kubectl(), *options)))
-        return run("sh", "-ec", f'kubectl() {{ {kubectl} "$@"; }}\n{script}', cwd=cwd, timeout_s=SCRIPT_TIMEOUT_S)
+        """Run shell commands that must succeed, and return their output. Their kubectl and helm get ``options``."""
+        commands = {"kubectl": self._kubectl(), "helm": (self._programs / "helm", f"--kubeconfig={self._kubeconfig}")}
+        functions = [
+            f'{name}() {{ {shlex.join(map(str, (*command, *options)))} "$@"; }}' for name, command in commands.items()
+        ]
+        return run("sh", "-ec", "\n".join((*functions, script)), cwd=cwd, timeout_s=SCRIPT_TIMEOUT_S)
+
+    def create_namespace(self, name):
+        """Create a namespace that enforces the ``restricted`` Pod Security level."""
+        self.run("create", "namespace", name)
+        levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
+        self.run("label", "namespace", name, *levels)
 
     def start_control_plane(self):
         """Start etcd, the API server and the controllers, which suffice to create pods but not to run them."""
@@ -117,6 +130,7 @@ class Cluster:
         self._start("coredns", "-conf", self._write("Corefile", corefile))
         ready = ("wait", f"node/{NODE}", "--for=condition=Ready", "--timeout=5s")
         wait_for("the node", lambda: self.attempt(*ready).returncode == 0)
+        self._add_storage_class()
 
     def add_volumes(self, count):
         """Offer volumes for claims to bind. Like a new disk, each belongs to root until the kubelet applies fsGroup."""
@@ -127,6 +141,7 @@ class Cluster:
             spec = {
                 "accessModes": ["ReadWriteOnce"],
                 "capacity": {"storage": "10Gi"},
+                "storageClassName": STORAGE_CLASS,
                 "local": {"path": str(directory)},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [affinity]}},
             }
@@ -140,6 +155,13 @@ class Cluster:
         pid = tasks[container["containerID"].removeprefix("containerd://")]
         rules = "*filter\n:INPUT DROP\n:OUTPUT DROP\nCOMMIT\n"
         run("nsenter", f"--target={pid}", "--net", "iptables-restore", stdin=rules)
+
+    def _add_storage_class(self):
+        """Add a default storage class that binds a claim only when a pod uses it, as those of most clouds do."""
+        metadata = {"name": STORAGE_CLASS, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
+        fields = {"provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"}
+        storage_class = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": metadata}
+        self.run("create", "--filename=-", stdin=json.dumps(storage_class | fields))
 
     def _start_containerd(self, image_names):
         addresses = {"type": "host-local", "subnet": POD_NETWORK, "routes": [{"dst": "0.0.0.0/0"}]}

@@ -16,6 +16,10 @@ SERVER = "localhost/trioquorum"
 SYSTEMD = "localhost/trioquorum-systemd"
 APP = "localhost/app"
 HOLDERS = "localhost/holders"
+BEFORE_CHART = "localhost/before-chart"
+BEFORE_CHART_COMMIT = "87f011d27db433ab861ab797ad074dbabb048958"
+"""Release 0.7.0, the last one whose manifest was not generated from the chart."""
+
 APP_SECRET = "the secret of the campaign"
 
 DEBIAN_RELEASE = "trixie"
@@ -39,6 +43,7 @@ def build_images(_cache, scratch):
     program = "import cramjam, cryptography, gssapi, trioquorum.net.framing as hot; print(hot.__file__)"
     module = run("podman", "run", "--rm", "--network=none", SERVER, "python", "-c", program)
     require(module.endswith(".so"), f"the image is not compiled: it imports {module}")
+    run("podman", "run", "--rm", "--network=none", "--entrypoint=/docker-entrypoint.sh", SERVER, "true")
     report("the image is compiled, and its three extras import")
     systemd = "RUN apt-get update && apt-get install -y --no-install-recommends systemd dbus\n"
     _build_on_base(SYSTEMD, scratch / "systemd", systemd + INSTALLATION)
@@ -75,6 +80,18 @@ def build_holders_image(scratch):
     shutil.copy(Path(__file__).with_name("holder.py"), context)
     build_program("holder", context)
     _build_on_base(HOLDERS, context, INSTALLATION + "WORKDIR /holders\nCOPY . .\n")
+
+
+def build_image_before_chart(scratch):
+    """Build the image ``before-chart``: the server's image with the source and the entry point of that release."""
+    context = scratch / "before-chart-image"
+    context.mkdir()
+    paths = ("trioquorum", "transports", "ops/container/entrypoint")
+    run("git", "archive", "--output", context / "source.tar", BEFORE_CHART_COMMIT, *paths, cwd=ROOT)
+    steps = "RUN cp /source/ops/container/entrypoint / && python -m compileall -q /source\n"
+    steps += "ENV PYTHONPATH=/source:/source/transports\n"
+    (context / "Containerfile").write_text(f"FROM {SERVER}\nADD source.tar /source\n{steps}")
+    _build(BEFORE_CHART, context, context / "Containerfile")
 
 
 def _build_on_base(name, context, steps):

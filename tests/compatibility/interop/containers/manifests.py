@@ -55,8 +55,7 @@ def validate_manifests(cache, scratch):
 def run_manifests(cache, scratch):
     """The stage ``kubelet``: both manifests under a write load, through a rolling update and deletions of pods.
 
-    The shipped one then runs the manual's commands, grows and shrinks, loses all its data, and is restored from the
-    output of its CronJob.
+    The shipped one then runs the manual's commands, loses all its data, and is restored from its CronJob's output.
     """
     images.build_app_image(scratch)
     cluster = Cluster(cache, scratch)
@@ -69,7 +68,6 @@ def run_manifests(cache, scratch):
             _disrupt(cluster, manifest)
             if manifest.name == "zookeeper":
                 _run_commands(cluster, manifest)
-                _resize(cluster, manifest, scratch)
                 _back_up_and_restore(cluster, manifest)
             cluster.run("delete", manifest.scope, "statefulset", manifest.name)
     finally:
@@ -82,9 +80,7 @@ def _apply_command(manifest):
 
 def apply_manifest(cluster, manifest):
     """Apply a manifest in a new namespace that enforces the ``restricted`` level, and wait until its pods exist."""
-    cluster.run("create", "namespace", manifest.name)
-    levels = (f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn"))
-    cluster.run("label", "namespace", manifest.name, *levels)
+    cluster.create_namespace(manifest.name)
     if manifest.secret:
         cluster.run("create", manifest.scope, "secret", "generic", "app", f"--from-literal=secret={manifest.secret}")
     cluster.run(*_apply_command(manifest), stdin=manifest.text)
@@ -157,7 +153,7 @@ def _evict(cluster, manifest, pod):
     return cluster.attempt("create", f"--raw={url}", "--filename=-", stdin=eviction)
 
 
-def _read_script(word):
+def read_script(word):
     """Return the guide's shell commands that contain ``word``."""
     (script,) = (it for it in blocks("ops/docs/containers.md", "sh") if word in it)
     return script
@@ -169,39 +165,23 @@ def _run_commands(cluster, manifest):
     def find_leader():
         """Return the leader's pod, or None during a leader change, or while DNS has that pod's former address."""
         with suppress(CampaignFailure):
-            status = cluster.run_script(_read_script("trioquorum status"), manifest.scope, cwd=ROOT)
+            status = cluster.run("exec", manifest.scope, "zookeeper-0", "--", "trioquorum", "status")
             report(status)
             if found := re.search(r"(?m)^(\d) .* leader ", status):
                 return f"zookeeper-{int(found[1]) - 1}"
         return None
 
     leader = wait_for("status to show the leader", find_leader)
-    script = f"leader={leader}\n{_read_script('explain').strip()} || test $? = 3\n{_read_script('handover')}"
+    script = f"""
+        leader={leader}
+        kubectl exec $leader -- trioquorum explain --admin http://127.0.0.1:8080 || test $? = 3
+        kubectl exec $leader -- trioquorum history / --below
+        {read_script("handover")}
+    """
     output = cluster.run_script(script, manifest.scope, cwd=ROOT)
     require(PARENT in output and "was elected" in output, f"history or explain showed nothing: {output}")
     wait_for("another leader after the handover", lambda: find_leader() not in (None, leader))
     report("zookeeper: status, history, explain and handover work in a pod")
-
-
-def _resize(cluster, manifest, scratch):
-    """Follow the manual under a write load: grow from three servers to five, and shrink back."""
-    last = "server.3=zookeeper-2.zookeeper-peers:2888:3888;2181"
-    added = "".join(f" server.{number + 1}=zookeeper-{number}.zookeeper-peers:2888:3888;2181" for number in (3, 4))
-    grown = manifest.text.replace("replicas: 3", "replicas: 5").replace(last, last + added)
-    file = scratch / "ops/container/kubernetes.yaml"
-    file.parent.mkdir(parents=True)
-    cluster.add_volumes(2)
-    pods = [f"zookeeper-{number}" for number in range(REPLICAS)]
-    hosts = {pod: cluster.get("service", pod, manifest.scope)["spec"]["clusterIP"] for pod in pods}
-    services = {f"service-{pod}": (host, manifest.client_port) for pod, host in hosts.items()}
-    status = ("exec", manifest.scope, pods[0], "--", "trioquorum", "status", "--strict")
-    with Workload(services) as workload:
-        for size, text in ((5, grown), (3, manifest.text)):
-            file.write_text(text)
-            cluster.run_script(_read_script("rollout status"), manifest.scope, cwd=scratch)
-            table = wait_for("all members", lambda: (done := cluster.attempt(*status)).returncode == 0 and done.stdout)
-            require(table.count(" follower") == size - 1, f"the ensemble does not have {size} servers: {table}")
-            workload.verify(f"zookeeper: resize to {size} servers")
 
 
 def _read_names(cluster, manifest):
@@ -218,7 +198,7 @@ def _read_names(cluster, manifest):
 def _back_up_and_restore(cluster, manifest):
     """Follow the manual: take a backup, and restore it after the servers have come back on empty volumes."""
     scope = manifest.scope
-    back_up, restore, start = map(_read_script, ("first-backup", "--replicas=0", "--replicas=3"))
+    back_up, restore = map(read_script, ("first-backup", "BACKUP_NAME"))
 
     def run_script(script):
         return cluster.run_script(script, scope, cwd=ROOT)
@@ -230,13 +210,13 @@ def _back_up_and_restore(cluster, manifest):
     backup = re.search(r"^/backups/(\S+) holds the tree", run_script(back_up), re.MULTILINE)[1]
     report(f"zookeeper: the CronJob wrote the backup {backup}")
 
-    cluster.run("scale", scope, "statefulset", manifest.name, "--replicas=0")
+    cluster.run("delete", scope, "statefulset", manifest.name)
     cluster.run("delete", scope, "pvc", *(f"data-{manifest.name}-{number}" for number in range(REPLICAS)))
     cluster.add_volumes(REPLICAS)
-    run_script(start)
+    cluster.run(*_apply_command(manifest), stdin=manifest.text)
     require(read_servers() == [set()] * REPLICAS, "the servers have data on new volumes")
 
     run_script(f"backup={backup}\n{restore}")
-    run_script(start)
+    cluster.run(*_apply_command(manifest), stdin=manifest.text)
     require(all(written) and read_servers() == written, "the restored servers lack data of the backup")
     report(f"zookeeper: after the loss of all volumes, every server has the backup's {len(written[0])} znodes")

@@ -31,14 +31,17 @@ class Workload:
     """One writer per member, each of which creates znodes with names that are never reused.
 
     ``addresses`` maps the name of each member to its client address, as a host and a port. The caller updates it when
-    a member moves. ``secret`` is that of an embedded cluster. The writers run inside the ``with`` block.
+    a member moves. ``secret`` is that of an embedded cluster. ``options`` are further arguments of kazoo's client.
+    The writers run inside the ``with`` block.
     """
 
-    def __init__(self, addresses, secret=None):
+    def __init__(self, addresses, secret=None, *, interval_s=WRITE_INTERVAL_S, **options):
         self.addresses = addresses
         self._acknowledged = {member: [] for member in addresses}
         self._times = []  # of the acknowledgements since the last verification
-        self._login = secret and {"mechanism": "DIGEST-MD5", "username": SASL_USER, "password": secret}
+        self._interval_s = interval_s
+        login = secret and {"mechanism": "DIGEST-MD5", "username": SASL_USER, "password": secret}
+        self._options = {"sasl_options": login} | options
         self._stopping = threading.Event()
         self._writers = [threading.Thread(target=self._write, args=[member], daemon=True) for member in addresses]
 
@@ -90,7 +93,7 @@ class Workload:
         numbers = itertools.count()
         while not self._stopping.wait(RECONNECT_INTERVAL_S):
             with suppress(*UNAVAILABLE), self.connect(member) as client:
-                while not self._stopping.wait(WRITE_INTERVAL_S):
+                while not self._stopping.wait(self._interval_s):
                     name = f"{member}-{next(numbers)}"
                     client.create_async(f"{PARENT}/{name}", makepath=True).get(timeout=REPLY_TIMEOUT_S)
                     self._times.append(time.monotonic())
@@ -106,7 +109,7 @@ class Workload:
     def connect(self, member):
         """Yield a client of one member. It does not reconnect, because the member may return at another address."""
         hosts = "{}:{}".format(*self.addresses[member])
-        client = KazooClient(hosts, timeout=4, connection_retry={"max_tries": 0}, sasl_options=self._login)
+        client = KazooClient(hosts, timeout=4, connection_retry={"max_tries": 0}, **self._options)
         try:
             client.start(timeout=3)
             yield client

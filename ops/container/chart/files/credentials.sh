@@ -1,0 +1,42 @@
+# Converts the Secrets below /secrets into the files that a zoo.cfg needs, in the memory volume /credentials.
+refuse() {
+    echo "$*" >&2
+    exit 2
+}
+
+# A key store is one file with the key and the certificates. The server reloads it when it is replaced.
+write_key_stores() (
+    umask 077
+    for name in client-tls peer-tls; do
+        [ -d /secrets/$name ] || continue
+        awk 1 /secrets/$name/tls.key /secrets/$name/tls.crt >/credentials/new || exit
+        cmp -s /credentials/new /credentials/$name.pem || mv /credentials/new /credentials/$name.pem
+    done
+)
+
+write_jaas_file() (
+    umask 077
+    exec >/credentials/jaas.conf
+    echo 'Server { org.apache.zookeeper.server.auth.DigestLoginModule required'
+    for file in /secrets/passwords/*; do
+        [ -f "$file" ] || refuse "passwords.secret is empty; add a key for each user"
+        name=${file##*/}
+        if [ "$(grep -c '' "$file")" != 1 ] || grep -qF -e '${' -e "$(printf '\r')" "$file"; then
+            refuse "passwords.secret: the password of $name must be one line without \${; choose another"
+        fi
+        case $name in
+        *.second) option=trioquorum_second_${name%.second} ;;
+        *) option=user_$name ;;
+        esac
+        sed "s/[\\\\\"]/\\\\&/g; s/.*/\"$option\"=\"&\" /" "$file"
+    done
+    echo '; };'
+)
+
+if cmp -s /secrets/client-tls/ca.crt /secrets/peer-tls/ca.crt; then
+    refuse "clientTls.secret and peerTls.secret have the same CA, so any of its certificates could copy all znodes;" \
+        "give the peers a CA of their own"
+fi
+[ ! -d /secrets/passwords ] || write_jaas_file
+write_key_stores
+while sleep 5; do write_key_stores || true; done &

@@ -1,0 +1,75 @@
+{{/* Refuses combinations of values that the schema cannot explain. */}}
+{{- define "trioquorum.checkValues" -}}
+{{- $name := include "trioquorum.name" . }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" $name) }}
+  {{- fail (printf "the name %s must begin with a letter, and have at most 45 characters and no dot; choose another release name" $name) }}
+{{- end }}
+{{- if and .Values.peerTls.secret (eq .Values.peerTls.secret .Values.clientTls.secret) }}
+  {{- fail "clientTls.secret and peerTls.secret are the same, so any certificate from its CA could copy all znodes; give the peers a CA of their own" }}
+{{- end }}
+{{- if and (ne .Values.clientTls.clientAuth "none") (not .Values.clientTls.secret) }}
+  {{- fail "clientTls.clientAuth has no effect without TLS; set clientTls.secret" }}
+{{- end }}
+{{- if and .Values.monitoring.rules (not .Values.monitoring.serviceMonitor) }}
+  {{- fail "monitoring.rules needs the labels of the chart's ServiceMonitor; set monitoring.serviceMonitor" }}
+{{- end }}
+{{- $reserved := list
+  "(server|group|weight)\\..*" "dynamicConfigFile" "reconfigEnabled" "standaloneEnabled" "peerType" "oraclePath"
+  "data(Log)?Dir" "db\\.autocreate" "(secureC|c)lientPort(Address)?" "quorumListenOnAllIPs"
+  "admin\\.(enableServer|serverPort|serverAddress|forceHttps)" "ssl\\..*Store\\..*" "ssl\\.(quorum\\.)?clientAuth"
+  "sslQuorum.*" "portUnification" "client\\.certReload" "java\\.security\\.auth\\.login\\.config"
+  "sessionRequireClientSASLAuth"
+}}
+{{- range $key, $_ := .Values.settings }}
+  {{- if regexMatch "(?i)password|superDigest" $key }}
+    {{- fail (printf "settings.%s would be visible in the pods' arguments; use passwords.secret and settings.superUser" $key) }}
+  {{- end }}
+  {{- if regexMatch (printf "^(zookeeper\\.)?(%s)$" (join "|" $reserved)) $key }}
+    {{- fail (printf "settings.%s conflicts with the servers, volumes, ports or Secrets that the chart configures; remove it, and see values.yaml" $key) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The step of the switch to peer TLS, from 0 (off) to 3 (required). Takes the text of the zoo.cfg settings. */}}
+{{- define "trioquorum.peerTlsStep" -}}
+{{- if contains "portUnification=true" . }}{{ ternary 2 1 (contains "sslQuorum=true" .) }}
+{{- else }}{{ ternary 3 0 (contains "sslQuorum=true" .) }}
+{{- end }}
+{{- end }}
+
+{{/*
+Refuses changes that would interrupt the running ensemble. `helm rollback` and `helm template` do not consult the
+cluster, so the safety of the data does not depend on these checks; see files/start.sh.
+*/}}
+{{- define "trioquorum.checkChange" -}}
+{{- with $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "trioquorum.name" .) }}
+  {{- $variables := dict }}
+  {{- range (first $live.spec.template.spec.containers).env }}
+    {{- $_ := set $variables .name .value }}
+  {{- end }}
+  {{- $old := len (regexFindAll "server\\.[0-9]+=" (get $variables "ZOO_SERVERS") -1) }}
+  {{- $new := int $.Values.replicas }}
+  {{- $oldPods := int $live.spec.replicas }}
+  {{- $newPods := int (include "trioquorum.podCount" $) }}
+  {{- $oldStep := int (include "trioquorum.peerTlsStep" (get $variables "ZOO_CFG_EXTRA")) }}
+  {{- $newStep := int (include "trioquorum.peerTlsStep" (include "trioquorum.ownSettings" $)) }}
+  {{- $change := printf "replicas cannot change from %d to %d" $old $new }}
+  {{- if and (eq $new 1) (gt $old 1) }}
+    {{- fail (printf "%s, because one server is no majority of the former ones; restore a backup in a new ensemble" $change) }}
+  {{- else if and (eq $old 1) (gt $new 1) }}
+    {{- fail (printf "%s while the server runs, because the new servers would be a majority without data; uninstall the release, which keeps the data, and install it again" $change) }}
+  {{- else if or (gt (sub $new $old) 2) (gt (sub $old $new) 2) }}
+    {{- fail (printf "%s in one upgrade, because the old and the new servers both need a quorum; add or remove two servers at a time" $change) }}
+  {{- else if and (lt $new $old) (lt $newPods $oldPods) }}
+    {{- fail (printf "%s in one upgrade, because the removed servers must run until the others have the new list; upgrade with shrinking=true, and then with shrinking=false" $change) }}
+  {{- end }}
+  {{- if and (gt $old 1) (or (gt (sub $newStep $oldStep) 1) (gt (sub $oldStep $newStep) 1)) }}
+    {{- fail "peerTls cannot change in one upgrade, because servers with and without TLS refuse each other; upgrade with peerTls.mode accept, prefer and require in turn, or in reverse to turn TLS off" }}
+  {{- end }}
+  {{- $isCurrent := eq (int $live.status.observedGeneration) (int $live.metadata.generation) }}
+  {{- $isSettled := and $isCurrent (eq $oldPods (int $live.status.updatedReplicas)) (eq $oldPods (int $live.status.readyReplicas)) }}
+  {{- if and (not $isSettled) (or (ne $new $old) (lt $newPods $oldPods) (ne $newStep $oldStep)) }}
+    {{- fail "replicas, shrinking and peerTls can change only while all pods are up to date and ready; wait for the previous change, or undo it with `helm rollback`" }}
+  {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,108 @@
+{{- include "trioquorum.checkValues" . }}
+{{- include "trioquorum.checkChange" . }}
+{{- $name := include "trioquorum.name" . }}
+{{- $replicas := int .Values.replicas }}
+{{- $hasSecrets := or .Values.clientTls.secret .Values.peerTls.secret .Values.passwords.secret -}}
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "trioquorum.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: {{ $name }}}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "trioquorum.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-peers
+  replicas: {{ include "trioquorum.podCount" . }}
+  podManagementPolicy: Parallel
+  selector: {matchLabels: {app: {{ $name }}}}
+  {{- /* The template must not depend on `shrinking`: no other server may restart while the removed ones stop. */}}
+  template:
+    metadata: {labels: {app: {{ $name }}}}
+    spec:
+      {{- include "trioquorum.podFields" . | nindent 6 }}
+      affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: {app: {{ $name }}}}
+        {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: zookeeper
+          {{- include "trioquorum.containerFields" . | nindent 10 }}
+          command:
+            - /bin/sh
+            - -ec
+            - |
+              {{- if $hasSecrets }}
+              {{- .Files.Get "files/credentials.sh" | trim | nindent 14 }}
+              {{- end }}
+              {{- .Files.Get "files/start.sh" | trim | nindent 14 }}
+            - sh
+          {{- with .Values.settings }}
+          args:
+            {{- range $key, $value := . }}
+            {{- /* JSON keeps large numbers out of exponent notation. Kubernetes would expand $(NAME), but not $$(NAME). */}}
+            {{- $text := ternary $value (toJson $value) (kindIs "string" $value) }}
+            - {{ printf "--set=%s=%s" $key $text | replace "$" "$$" | quote }}
+            {{- end }}
+          {{- end }}
+          env:
+            - name: ZOO_SERVERS
+              value: >-
+                {{- range until $replicas }}
+                {{ include "trioquorum.serverLine" (list $ .) }}
+                {{- end }}
+            - name: REMOVED_SERVERS
+              value: >-
+                {{ include "trioquorum.serverLine" (list . $replicas) }}
+                {{ include "trioquorum.serverLine" (list . (add1 $replicas)) }}
+            - name: ZOO_CFG_EXTRA
+              value: >-
+                {{- include "trioquorum.ownSettings" . | nindent 16 }}
+          ports:
+            {{- range $port, $number := include "trioquorum.clientPorts" . | fromYaml }}
+            - {name: {{ $port }}, containerPort: {{ $number }}}
+            {{- end }}
+            - {name: quorum, containerPort: 2888}
+            - {name: election, containerPort: 3888}
+            - {name: admin, containerPort: 8080}
+          readinessProbe:
+            httpGet: {path: /ready, port: 8080}
+            # The other servers cannot reach a new pod while DNS caches hold its predecessor's address, so the next pod
+            # must not stop before then. Unlike minReadySeconds, this delay also applies when nodes are drained.
+            initialDelaySeconds: {{ .Values.readinessDelaySeconds }}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: data, mountPath: /data, subPath: data}
+            - {name: data, mountPath: /datalog, subPath: datalog}
+      {{- if $hasSecrets }}
+            {{- include "trioquorum.clientMounts" . | nindent 12 }}
+            {{- if .Values.peerTls.secret }}
+            - {name: peer-tls, mountPath: /secrets/peer-tls, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "trioquorum.clientVolumes" . | nindent 8 }}
+        {{- if .Values.peerTls.secret }}
+        - name: peer-tls
+          {{- include "trioquorum.tlsVolume" .Values.peerTls | nindent 10 }}
+        {{- end }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec: {{- include "trioquorum.claim" .Values.storage | nindent 8 }}

@@ -1,0 +1,28 @@
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ include "trioquorum.name" . }}-test
+  labels: {{- include "trioquorum.labels" . | nindent 4 }}
+  annotations: {helm.sh/hook: test}
+spec:
+  restartPolicy: Never
+  {{- include "trioquorum.podFields" . | nindent 2 }}
+  containers:
+    - name: test
+      {{- include "trioquorum.containerFields" . | nindent 6 }}
+      command:
+        - /bin/sh
+        - -ec
+        - |
+          {{- .Files.Get "files/test.sh" | trim | nindent 10 }}
+        - sh
+        {{- if .Values.clientTls.secret }}
+        - --tls-authority=/secrets/client-tls/ca.crt
+        {{- end }}
+        {{- if ne .Values.clientTls.clientAuth "none" }}
+        - --tls-certificate=/secrets/client-tls/tls.crt
+        - --tls-key=/secrets/client-tls/tls.key
+        {{- end }}
+      env: [{name: TRIOQUORUM_ENSEMBLE, value: {{ include "trioquorum.connectString" . | quote }}}]
+      volumeMounts: {{- include "trioquorum.clientMounts" . | nindent 8 }}
+  volumes: {{- include "trioquorum.clientVolumes" . | nindent 4 }}

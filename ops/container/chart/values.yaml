@@ -1,0 +1,75 @@
+# ops/docs/containers.md explains how to install, secure, resize and restore a release.
+
+image:
+  # Build it from ops/container/Containerfile, and push it to your registry.
+  repository: localhost/trioquorum
+  tag: latest # Quote a tag that looks like a number, as in "1.0".
+  pullPolicy: IfNotPresent
+imagePullSecrets: [] # such as [{name: registry-login}]
+
+# The number of servers: 1, 3, 5 or 7.
+replicas: 3
+# Keeps the two removed servers running, during the first of the two upgrades that lower `replicas`.
+shrinking: false
+
+# The volume of each server. Kubernetes refuses to change these values in a StatefulSet. To enlarge the volumes, edit
+# their claims, delete the StatefulSet with `kubectl delete --cascade=orphan`, and upgrade with the new size.
+storage:
+  size: 10Gi
+  className: "" # Empty selects the cluster's default.
+
+# These apply to every pod. A backup needs about as much memory as a server, because both hold all znodes.
+resources: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+
+# These apply to the servers. Without an affinity, the servers prefer different nodes.
+affinity: {}
+topologySpreadConstraints: []
+
+# How long a new pod waits before it reports that it is ready. The other servers cannot reach it while DNS caches hold
+# its predecessor's address, so this must be at least as long as your cluster caches names.
+readinessDelaySeconds: 30
+
+clientTls:
+  # A Secret with tls.key, tls.crt and ca.crt. Clients then connect to port 2281.
+  secret: ""
+  # Whether clients need a certificate from the CA in ca.crt: none, want or need.
+  clientAuth: none
+  # Keeps the unencrypted port 2181 open, so that running clients can move to TLS one by one.
+  keepPlainPort: false
+
+peerTls:
+  # A Secret with tls.key, tls.crt and ca.crt. Its CA must sign nothing else, because every certificate from that CA
+  # can copy all znodes. While you replace the CA, keep both CAs in ca.crt, or the servers briefly refuse each other.
+  secret: ""
+  # To turn on TLS in a running ensemble, upgrade three times: with the modes accept, prefer and require.
+  mode: require
+
+passwords:
+  # A Secret whose keys are user names, and whose values are their passwords. The key NAME.second holds a second
+  # password for the user NAME. After you change the Secret, restart the servers with `kubectl rollout restart`.
+  secret: ""
+  # Refuses clients that do not log in. Turn it off until all your running clients have a password.
+  required: true
+
+# Further zoo.cfg settings, such as {maxClientCnxns: 200, superUser: admin}; see ops/docs/configuration.md.
+settings: {}
+
+backups:
+  enabled: true
+  schedule: "@hourly"
+  keep: 48
+  size: 10Gi
+  className: ""
+
+# Admits only this release's servers and backups to the ports 2888 and 3888. The network plugin must support policies.
+networkPolicy:
+  enabled: false
+
+# These need the Prometheus operator.
+monitoring:
+  serviceMonitor: false
+  rules: false # the alerts of ops/monitoring/alerts.yaml
+  labels: {} # the labels by which your Prometheus selects both, such as {release: prometheus}

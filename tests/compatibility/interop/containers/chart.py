@@ -1,0 +1,273 @@
+"""Installs, upgrades, resizes, secures and restores releases of the Helm chart, while clients write and hold a lock.
+
+The scenarios mostly wait for pods, so they run side by side in one cluster. One that fails does not stop the others.
+"""
+
+import re
+import socket
+import ssl
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import trustme
+
+from tests.compatibility.interop.containers import images
+from tests.compatibility.interop.containers.cluster import Cluster
+from tests.compatibility.interop.containers.commands import report, require, run, wait_for
+from tests.compatibility.interop.containers.manifests import read_script
+from tests.compatibility.interop.containers.release import CHART, Release, read_children
+from tests.compatibility.interop.containers.workload import PARENT
+from tests.project.docs.pages import ROOT
+
+VOLUMES = 28
+PASSWORD = "secret of 'the' \\ \"campaign\" $(HOME)"
+PASSWORD_MARK = "secret of"
+"""A part of the password that no quoting changes."""
+
+
+def run_scenarios(cache, scratch, scenarios=None):
+    """The stage ``helm``."""
+    images.build_image_before_chart(scratch)
+    cluster = Cluster(cache, scratch)
+    cluster.start_control_plane()
+    cluster.start_node(images.SERVER, images.BEFORE_CHART)
+    cluster.add_volumes(VOLUMES)
+
+    def run_scenario(scenario):
+        namespace = scenario.__name__.replace("_", "-")
+        directory = scratch / namespace
+        directory.mkdir()
+        (directory / "ops").symlink_to(ROOT / "ops")
+        try:
+            cluster.create_namespace(namespace)
+            scenario(Release(cluster, namespace, directory))
+        except Exception:  # noqa: BLE001  (The stage fails after the other scenarios have ended.)
+            report(f"{namespace} FAILED: {traceback.format_exc()}")
+            (directory / "pods.log").write_text(cluster.attempt("describe", "pods", "--namespace", namespace).stdout)
+            return namespace
+        report(f"{namespace} passed")
+        return None
+
+    scenarios = scenarios or (upgrade, resize, secure, secure_while_running, two_releases)
+    with ThreadPoolExecutor(len(scenarios)) as pool:
+        failed = list(filter(None, pool.map(run_scenario, scenarios)))
+    require(not failed, f"these scenarios failed: {', '.join(failed)}")
+
+
+def upgrade(release):
+    """From the manifest and image of 0.7.0 to the generated manifest, and on to Helm's upgrade and rollback."""
+    old = run("git", "show", f"{images.BEFORE_CHART_COMMIT}:ops/container/kubernetes.yaml", cwd=ROOT)
+    (release.cwd / "old.yaml").write_text(old.replace(images.SERVER, images.BEFORE_CHART))
+    rollout = "kubectl rollout status statefulset/zookeeper"
+    release.run(f"kubectl apply -f old.yaml; {rollout}")
+
+    def require_servers(image, connections):
+        containers = [pod["spec"]["containers"][0] for pod in release.read_pods()]
+        require({each["image"] for each in containers} == {f"{image}:latest"}, f"not all servers run {image}")
+        for pod in workload.addresses:
+            with workload.connect(pod) as client:
+                require(f"maxClientCnxns={connections}\n" in client.command(b"conf"), f"{pod} has other settings")
+
+    with release.make_workload() as workload, release.holding_lock(workload) as verify:
+        release.run(f"kubectl apply -f ops/container/kubernetes.yaml; {rollout}")
+        verify("apply the generated manifest over that of 0.7.0")
+        release.run(f"helm install zookeeper {CHART} --take-ownership --server-side=false --wait")
+        verify("Helm adopts the manifest's objects")
+        release.upgrade(f"image.repository={images.BEFORE_CHART},settings.maxClientCnxns=77")
+        verify("helm upgrade of the image and the settings")
+        require_servers(images.BEFORE_CHART, 77)
+        release.run("helm rollback zookeeper --wait --timeout=10m")
+        verify("helm rollback")
+        require_servers(images.SERVER, 60)
+
+
+def resize(release):
+    """Shrink from five servers to three, and grow again on the volumes that were left behind."""
+    release.install("replicas=5")
+    with release.make_workload() as workload, release.holding_lock(workload) as verify:
+        release.require_refusal("replicas=3", "the removed servers must run until the others have the new list")
+        release.require_refusal("replicas=1", "one server is no majority")
+        release.follow_manual("shrinking=true")
+        verify("shrink from five servers to three")
+        release.test(3)
+        release.run("kubectl get pvc data-zookeeper-3 data-zookeeper-4")
+        release.require_refusal("replicas=7", "add or remove two servers at a time")
+        release.follow_manual("replicas=5")
+        verify("grow to five servers on old volumes")
+        release.test(5)
+
+
+def two_releases(first):
+    """Beside a release that grows from three servers to five and is rolled back, another grows from one to three."""
+    second = Release(first.cluster, first.namespace, first.cwd, "other-zookeeper")
+    with ThreadPoolExecutor() as pool:
+        growth = pool.submit(_grow_from_one_server, second)
+        output = first.follow_manual("helm test")
+        require("zookeeper-0:2181,zookeeper-1:2181,zookeeper-2:2181" in output, f"no connect string: {output}")
+        with first.make_workload() as workload, first.holding_lock(workload) as verify:
+            first.run(f"helm upgrade zookeeper {CHART} --set replicas=5")
+            first.require_refusal("replicas=7", "only while all pods are up to date and ready")
+            first.run("kubectl rollout status statefulset/zookeeper")
+            verify("grow from three servers to five")
+            first.test(5)
+            own = wait_for("the znodes", lambda: read_children(workload, PARENT))
+            # This passes none of the chart's checks, and may cost the lock.
+            first.run("helm rollback zookeeper --wait --timeout=10m")
+            workload.verify("two-releases/zookeeper: helm rollback from five servers to three")
+            first.test(3)
+        others = growth.result()
+    require(all(name.startswith("zookeeper") for name in own), "the first release has the second one's znodes")
+    require(all(name.startswith("other") for name in others), "the second release has the first one's znodes")
+    first.report("the two releases have only their own znodes")
+
+
+def _grow_from_one_server(release):
+    """Return the names of the workload's znodes."""
+    release.install("replicas=1")
+    with release.make_workload(1) as workload:
+        release.require_refusal("replicas=3", "the new servers would be a majority without data")
+        release.run(f"kubectl create job other-backup --from=cronjob/{release.name}-backup")
+        release.run("kubectl wait --for=condition=Complete --timeout=150s job/other-backup")
+        release.uninstall()
+        release.install("replicas=3")
+        workload.addresses |= release.read_addresses(1)
+        workload.verify(f"{release.name}: uninstall one server, and install three")
+        release.test(3)
+        return wait_for("the znodes", lambda: read_children(workload, PARENT))
+
+
+class Credentials:
+    """The directories from which the manual creates its Secrets, and a client's directory ``holder``.
+
+    The certificates name three servers, and ``further_hosts``.
+    """
+
+    def __init__(self, directory, *further_hosts):
+        self._further_hosts = further_hosts
+        self._directory = directory
+        self._authorities = {name: trustme.CA(organization_name=name) for name in ("client-tls", "peer-tls")}
+        self._authorities["holder"] = self._authorities["client-tls"]
+        for name in (*self._authorities, "passwords"):
+            (directory / name).mkdir()
+        (directory / "passwords/admin").write_text(f"{PASSWORD}\n")
+        (directory / "holder/login").write_text(f"sasl:admin:{PASSWORD}\n")
+        self.issue()
+
+    def issue(self):
+        """Write new keys and certificates."""
+        hosts = [f"zookeeper-{number}{domain}" for number in range(3) for domain in ("", ".zookeeper-peers")]
+        for name, authority in self._authorities.items():
+            issued = authority.issue_cert(*hosts, *self._further_hosts)
+            files = {"tls.key": issued.private_key_pem, "tls.crt": issued.cert_chain_pems[0]}
+            for file, pem in (files | {"ca.crt": authority.cert_pem}).items():
+                pem.write_to_path(self._directory / name / file)
+
+    def client_options(self):
+        """Return the arguments with which kazoo uses TLS and logs in."""
+        files = {"keyfile": "tls.key", "certfile": "tls.crt", "ca": "ca.crt"}
+        login = {"mechanism": "DIGEST-MD5", "username": "admin", "password": PASSWORD}
+        paths = {option: str(self._directory / "holder" / file) for option, file in files.items()}
+        return {"use_ssl": True, "sasl_options": login, **paths}
+
+    def is_presented(self, name, address):
+        """Return whether the server at ``address`` presents the current certificate of the directory ``name``."""
+        directory = self._directory / name
+        context = ssl.create_default_context(cafile=directory / "ca.crt")
+        context.load_cert_chain(directory / "tls.crt", directory / "tls.key")
+        with (
+            suppress(OSError),
+            socket.create_connection(address, 10) as plain,
+            context.wrap_socket(plain, server_hostname="zookeeper-0") as link,
+        ):
+            return link.getpeercert(True) == ssl.PEM_cert_to_DER_cert((directory / "tls.crt").read_text())
+        return False
+
+
+def secure(release):
+    """With every protection on: the manual's installation, a renewal, a reinstallation and a restore."""
+    credentials = Credentials(release.cwd)
+    release.run(read_script("--from-file").rstrip() + ",clientTls.clientAuth=need")
+    release.run("kubectl create secret generic holder --from-file=holder")
+    release.test(3)
+    options = ("--tls-authority=/secret/ca.crt", "--tls-certificate=/secret/tls.crt", "--tls-key=/secret/tls.key")
+    with release.make_workload(port=2281, **credentials.client_options()) as workload:
+        with release.holding_lock(workload, *options, "--auth-file=/secret/login", secret="holder") as verify:
+            _require_protections(release, credentials)
+            _renew(release, credentials)
+            verify("renew all certificates")
+            leader = re.search(r"(?m)^(\d) .* leader ", release.run("helm test zookeeper --logs"))[1]
+            release.run(f"leader=zookeeper-{int(leader) - 1}\n{read_script('handover')}")
+            verify("handover with the new certificates")
+            before_backup = set(wait_for("the znodes", lambda: read_children(workload, PARENT)))
+            backup = re.search(r"(?m)^/backups/(\S+) holds the tree", release.follow_manual("first-backup"))[1]
+            _require_hidden_password(release)
+        release.run("helm get values zookeeper --output=yaml >values.yaml")
+        release.uninstall()
+        release.run(f"helm install zookeeper {CHART} --values=values.yaml --wait")
+        workload.addresses |= release.read_addresses(port=2281)
+        workload.verify("secure: uninstall and install")
+        before_restore = set(wait_for("the znodes", lambda: read_children(workload, PARENT)))
+    release.run(f"backup={backup}\n{read_script('BACKUP_NAME')}")
+    release.run(f"helm upgrade zookeeper {CHART} --reuse-values --wait")
+    restored = set(wait_for("the restored znodes", lambda: read_children(workload, PARENT)))
+    require(before_backup <= restored < before_restore, "the restored znodes are not those of the backup")
+    release.report(f"the first release's backup restored {len(restored)} of {len(before_restore)} znodes")
+    release.test(3)
+
+
+def _require_protections(release, credentials):
+    complete = credentials.client_options()
+    for lacking in ({"sasl_options": None}, {"keyfile": None, "certfile": None}, {"use_ssl": False}):
+        client = release.make_workload(1, 2281, **complete | lacking)
+        require(read_children(client, "/") is None, f"a client was admitted with {lacking}")
+    release.report("clients without a password, a certificate or TLS are refused")
+
+
+def _renew(release, credentials):
+    """Replace the certificates in the Secrets, and require all servers to present them without a restart."""
+    pods = release.read_pods()
+    credentials.issue()
+    for name in ("client-tls", "peer-tls", "holder"):
+        release.run(
+            f"kubectl create secret generic {name} --from-file={name} --dry-run=client -o json | kubectl replace -f -"
+        )
+    for pod in pods:
+        for name, port in (("client-tls", 2281), ("peer-tls", 3888)):
+            address = pod["status"]["podIP"], port
+            wait_for(f"the new {name}", lambda name=name, address=address: credentials.is_presented(name, address))
+    before, after = ([pod["status"]["containerStatuses"] for pod in each] for each in (pods, release.read_pods()))
+    require(before == after, "a server has restarted during the renewal")
+
+
+def _require_hidden_password(release):
+    pods = release.run("kubectl get pods --output=name").split()
+    texts = {pod: release.run(f"kubectl logs {pod}") for pod in pods}
+    texts["the objects"] = release.run("kubectl get configmaps,pods,statefulsets,cronjobs --output=yaml")
+    for file in (*Path("/proc").glob("[0-9]*/cmdline"), *Path("/proc").glob("[0-9]*/environ")):
+        with suppress(OSError):  # The process has ended.
+            texts[file] = file.read_text(errors="replace")
+    leaks = [place for place, text in texts.items() if PASSWORD_MARK in text]
+    require(not leaks, f"the password appears in {leaks}")
+    release.report(f"the password is in no object, argument or variable, and in none of {len(pods)} logs")
+
+
+def secure_while_running(release):
+    """Turn on TLS and passwords in the steps of ``values.yaml``."""
+    credentials = Credentials(release.cwd)
+    for name in ("client-tls", "peer-tls", "passwords"):
+        release.run(f"kubectl create secret generic {name} --from-file={name}")
+    release.install("replicas=3")
+    with release.make_workload() as workload, release.holding_lock(workload) as verify:
+        release.require_refusal("peerTls.secret=peer-tls", "servers with and without TLS refuse each other")
+        for values in (
+            "peerTls.secret=peer-tls,peerTls.mode=accept,clientTls.secret=client-tls,clientTls.keepPlainPort=true",
+            "peerTls.mode=prefer,passwords.secret=passwords,passwords.required=false",
+            "peerTls.mode=require",
+        ):
+            release.upgrade(values)
+            verify(values)
+        secured = release.make_workload(port=2281, **credentials.client_options())
+        wait_for("a client with TLS and a password", lambda: read_children(secured, PARENT))
+    release.test(3)

@@ -1,0 +1,118 @@
+"""A Helm release in the campaign's cluster, with clients that write to it and hold a lock."""
+
+import json
+import shlex
+from contextlib import contextmanager, suppress
+
+from tests.compatibility.interop.containers import images
+from tests.compatibility.interop.containers.commands import CampaignFailure, report, require, wait_for
+from tests.compatibility.interop.containers.manifests import read_script
+from tests.compatibility.interop.containers.workload import UNAVAILABLE, Workload
+
+CHART = "ops/container/chart"
+
+WRITE_INTERVAL_S = 0.25
+"""Several releases share the machine."""
+
+
+class Release:
+    """Runs Helm and kubectl for one release, from the directory ``cwd``, which has the repository's ``ops``.
+
+    ``name`` must contain ``zookeeper``, so that it is also the name of the StatefulSet.
+    """
+
+    def __init__(self, cluster, namespace, cwd, name="zookeeper"):
+        self.name, self.namespace, self.cwd = name, namespace, cwd
+        self.scope = f"--namespace={namespace}"
+        self.cluster = cluster
+
+    def report(self, line):
+        report(f"{self.namespace}/{self.name}: {line}")
+
+    def run(self, script):
+        """Run shell commands that must succeed, and return their output."""
+        return self.cluster.run_script(f"registry=localhost\n{script}", self.scope, cwd=self.cwd)
+
+    def follow_manual(self, word):
+        """Run the manual's block of commands that contains ``word``."""
+        return self.run(read_script(word))
+
+    def install(self, values):
+        return self.run(f"helm install {self.name} {CHART} --wait --timeout=10m --set {values}")
+
+    def upgrade(self, values):
+        return self.run(f"helm upgrade {self.name} {CHART} --reuse-values --wait --timeout=10m --set {values}")
+
+    def uninstall(self):
+        self.run(f"helm uninstall {self.name} --wait --cascade=foreground")
+
+    def require_refusal(self, values, reason):
+        """Require Helm to refuse an upgrade with a message that contains ``reason``."""
+        output = self.run(f"! helm upgrade {self.name} {CHART} --reuse-values --set {values} 2>&1")
+        require(reason in output, f"{values} was refused without the reason {reason!r}: {output}")
+        self.report(f"{values} is refused: {reason}")
+
+    def test(self, servers):
+        """Require ``helm test`` to pass, and to show one leader among that many servers."""
+        output = self.run(f"helm test {self.name} --logs")
+        roles = output.count(" leader "), output.count(" follower ")
+        require(roles == (1, servers - 1), f"the ensemble does not have {servers} servers: {output}")
+        self.report(f"helm test passes with {servers} servers")
+
+    def read_pods(self):
+        return self.cluster.get("pods", self.scope, f"--selector=app={self.name}")["items"]
+
+    def read_addresses(self, count=3, port=2181):
+        """Return the addresses of the first servers' Services, by the names of their pods."""
+        services = {each["metadata"]["name"]: each["spec"] for each in self.cluster.get("svc", self.scope)["items"]}
+        return {pod: (services[pod]["clusterIP"], port) for pod in (f"{self.name}-{n}" for n in range(count))}
+
+    def make_workload(self, count=3, port=2181, **options):
+        return Workload(self.read_addresses(count, port), interval_s=WRITE_INTERVAL_S, **options)
+
+    @contextmanager
+    def holding_lock(self, workload, *options, secret=None):
+        """Hold a lock with ``trioquorum lock`` in a pod, which has the Secret ``secret`` at ``/secret``.
+
+        Yields a function that takes the name of a step, and verifies the lock and the acknowledged writes.
+        """
+        hosts = ",".join(f"{pod}:{port}" for pod, (_, port) in workload.addresses.items())
+        command = ["trioquorum", "lock", "/lock", "--ensemble", hosts, *options, "--", "sleep", "infinity"]
+        pod = f"{self.name}-holder"
+        self.run(f"echo {shlex.quote(json.dumps(_describe_holder(pod, command, secret)))} | kubectl create -f -")
+        holders = wait_for("the lock to be held", lambda: read_children(workload, "/lock"))
+
+        def verify(step):
+            workload.verify(f"{self.namespace}/{self.name}: {step}")
+            phase = self.cluster.get("pod", self.scope, pod)["status"]["phase"]
+            if phase != "Running" or wait_for("the lock", lambda: read_children(workload, "/lock")) != holders:
+                raise CampaignFailure(f"{step}: the lock was lost: {self.run(f'kubectl logs {pod}')}")
+            self.report(f"{step}: the lock is still held")
+
+        yield verify
+        self.run(f"kubectl delete pod {pod}")
+
+
+def read_children(workload, path):
+    """Return the children of a znode on the first server, or None if the server or the znode is unavailable."""
+    with suppress(*UNAVAILABLE), workload.connect(next(iter(workload.addresses))) as client:
+        return client.get_children(path)
+    return None
+
+
+def _describe_holder(name, command, secret):
+    container = {
+        "name": "holder",
+        "image": f"{images.SERVER}:latest",
+        "imagePullPolicy": "Never",
+        "command": command,
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+        "volumeMounts": [{"name": "secret", "mountPath": "/secret"}] if secret else [],
+    }
+    spec = {
+        "restartPolicy": "Never",
+        "securityContext": {"runAsNonRoot": True, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}},
+        "containers": [container],
+        "volumes": [{"name": "secret", "secret": {"secretName": secret}}] if secret else [],
+    }
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}

@@ -1,0 +1,379 @@
+"""The Helm chart: its generated files, its output, and its pods' scripts with a real server.
+
+The stage ``helm`` of ``tests.compatibility.interop.containers`` runs it on Kubernetes.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import tomllib
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trustme
+import yaml
+
+from ops.docgen import chart
+from tests.compatibility.interop.containers.chart import PASSWORD, PASSWORD_MARK, Credentials
+from tests.compatibility.interop.containers.commands import wait_for
+from trioquorum.config.zookeeper.jaas import parse_jaas
+from trioquorum.tools.local.ensemble import free_ports
+
+SECURED = {
+    "clientTls": {"secret": "client-tls", "clientAuth": "need"},
+    "peerTls": {"secret": "peer-tls"},
+    "passwords": {"secret": "passwords"},
+}
+EVERYTHING = SECURED | {
+    "image": {"repository": "registry.example:5000/trioquorum", "tag": "1.0"},
+    "imagePullSecrets": [{"name": "login"}],
+    "replicas": 5,
+    "storage": {"size": "1Gi", "className": "fast"},
+    "resources": {"limits": {"memory": "1Gi", "cpu": 1.5}},
+    "nodeSelector": {"disk": "ssd"},
+    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+    "priorityClassName": "high",
+    "affinity": {"nodeAffinity": {}},
+    "topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule"}],
+    "settings": {"maxClientCnxns": 200},
+    "backups": {"schedule": "0 3 * * *", "keep": 7},
+    "networkPolicy": {"enabled": True},
+    "monitoring": {"serviceMonitor": True, "rules": True, "labels": {"release": "prometheus"}},
+}
+
+
+def needs_helm(test):
+    return pytest.mark.long(pytest.mark.skipif(chart.HELM is None, reason="needs Helm; .ci/install installs it")(test))
+
+
+def run_helm(*arguments, values):
+    command = [chart.HELM, *arguments, chart.CHART, "--values=-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
+
+
+def render(values, release="zookeeper", namespace="default"):
+    done = run_helm("template", f"--namespace={namespace}", release, values=values)
+    assert done.returncode == 0, done.stderr
+    return [each for each in yaml.safe_load_all(done.stdout) if each]
+
+
+def find(objects, kind):
+    (found,) = (each for each in objects if each["kind"] == kind)
+    return found
+
+
+def find_pods(objects):
+    """Return the pods and the pod templates by the name of their container."""
+    restore = yaml.safe_load(find(objects, "ConfigMap")["data"]["restore.yaml"])
+    owners = [restore, find(objects, "CronJob")["spec"]["jobTemplate"], find(objects, "StatefulSet")]
+    pods = [find(objects, "Pod"), *(each["spec"]["template"] for each in (*owners, find(objects, "Job")))]
+    return {pod["spec"]["containers"][0]["name"]: pod for pod in pods}
+
+
+def find_container(values, name="zookeeper"):
+    return find_pods(render(values))[name]["spec"]["containers"][0]
+
+
+def run_test_pod(directory, values, replacements):
+    command, variables = localize(find_container(values, "test"), directory, replacements)
+    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+
+def localize(container, directory, replacements, pod_number=0):
+    """Return a container's command and environment, with its volumes in ``directory``, and with ``replacements``."""
+    replacements = {"/secrets": f"{directory}/secrets", "/credentials": f"{directory}/credentials"} | replacements
+    pattern = re.compile("|".join(map(re.escape, replacements)))
+
+    def replace(text):
+        return pattern.sub(lambda found: str(replacements[found[0]]), text)
+
+    (directory / "credentials").mkdir(exist_ok=True)
+    variables = {each["name"]: replace(each["value"]) for each in container["env"]}
+    variables |= {f"ZOO_{name}_DIR": str(directory / name) for name in ("DATA", "DATA_LOG", "CONF")}
+    variables |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "ZOO_ADMINSERVER_ENABLED": "false"}
+    return list(map(replace, container["command"])), os.environ | variables | {"HOSTNAME": f"zookeeper-{pod_number}"}
+
+
+# The generated files
+
+
+@pytest.mark.completeness
+def test_rules_are_up_to_date():
+    assert chart.RULES.read_text() == chart.render_rules(), "run ops/generate"
+
+
+@needs_helm
+def test_manifests_are_up_to_date():
+    for path, text in chart.render_manifests().items():
+        assert path.read_text() == text, "run ops/generate"
+
+
+# The output
+
+
+@needs_helm
+@pytest.mark.parametrize("values", [{}, EVERYTHING], ids=["defaults", "everything"])
+def test_chart_passes_lint(values):
+    done = run_helm("lint", "--strict", values=values)
+    assert done.returncode == 0, done.stdout
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("values", "complaint"),
+    [
+        ({"replicaCount": 5}, "replicaCount"),
+        ({"clientTls": {"secretName": "tls"}}, "secretName"),
+        ({"resources": {"limit": {}}}, "limit"),
+        *(({"replicas": replicas}, "replicas") for replicas in (0, 2, "3")),
+        ({"image": {"tag": 1.10}}, "tag"),
+        ({"image": {"repository": "a\nb: c"}}, "repository"),
+        ({"storage": {"size": "10 GB"}}, "size"),
+        ({"backups": {"keep": 0}}, "keep"),
+        ({"backups": {"schedule": "hourly"}}, "schedule"),
+        ({"passwords": {"required": "no"}}, "required"),
+        ({"settings": {"tickTime": [1]}}, "tickTime"),
+        ({"settings": {"a=b": "c"}}, "a=b"),
+        ({"clientTls": {"clientAuth": "need"}}, "set clientTls.secret"),
+        ({"clientTls": {"secret": "tls"}, "peerTls": {"secret": "tls"}}, "a CA of their own"),
+        ({"monitoring": {"rules": True}}, "set monitoring.serviceMonitor"),
+        *(({"settings": {key: "x"}}, "conflicts") for key in ("server.4", "dataDir", "zookeeper.db.autocreate")),
+        *(
+            ({"settings": {key: PASSWORD}}, "would be visible")
+            for key in ("ssl.keyStore.password", "DigestAuthenticationProvider.superDigest")
+        ),
+    ],
+)
+def test_wrong_values_are_refused(values, complaint):
+    done = run_helm("template", "zookeeper", values=values)
+    assert done.returncode != 0
+    assert complaint in done.stderr
+    assert PASSWORD_MARK not in done.stderr
+
+
+@needs_helm
+@pytest.mark.parametrize("text", ["no", "1e3", 'a: "b"\n---\n# c\\', "{{ .Release.Name }}", "$(HOSTNAME) $$ é"])
+def test_values_stay_text(text):
+    values = {
+        "settings": {"superUser": text, "jute.maxbuffer": 4194304, "audit.enable": True},
+        "nodeSelector": {"disk": text},
+        "passwords": {"secret": "123"},
+        "monitoring": {"serviceMonitor": True, "rules": True, "labels": {"team": text}},
+    }
+    objects = render(values, release="true", namespace="123")
+    pod = find_pods(objects)["zookeeper"]["spec"]
+    escaped = text.replace("$", "$$")  # Kubernetes reverses this.
+    settings = ["audit.enable=true", "jute.maxbuffer=4194304", f"superUser={escaped}"]
+    assert pod["containers"][0]["args"] == [f"--set={each}" for each in settings]
+    assert pod["nodeSelector"] == {"disk": text}
+    assert pod["volumes"][-1]["secret"]["secretName"] == "123"
+    rules = find(objects, "PrometheusRule")
+    assert {text, "true"} <= set(rules["metadata"]["labels"].values())
+    assert rules["spec"]["groups"][0]["rules"][0]["labels"]["namespace"] == "123"
+
+
+@needs_helm
+def test_every_pod_has_the_image_resources_and_placement():
+    pods = find_pods(render(EVERYTHING))
+    assert len(pods) == 5
+    for pod in pods.values():
+        (container,) = pod["spec"]["containers"]
+        assert container["image"] == "registry.example:5000/trioquorum:1.0"
+        assert container["resources"] == EVERYTHING["resources"]
+        for field in ("imagePullSecrets", "nodeSelector", "tolerations", "priorityClassName"):
+            assert pod["spec"][field] == EVERYTHING[field]
+        volumes = {each["name"] for each in pod["spec"]["volumes"]} | {"data"}
+        assert {each["name"] for each in container["volumeMounts"]} <= volumes
+
+
+@needs_helm
+def test_selectors_match_only_the_intended_pods_of_their_own_release():
+    first, second = render(EVERYTHING, "first"), render(EVERYTHING, "second")
+    names = [(each["kind"], each["metadata"]["name"]) for each in first + second]
+    assert len(set(names)) == len(names)
+    pods = find_pods(first) | {f"other {name}": pod for name, pod in find_pods(second).items()}
+    pod_labels = {name: pod["metadata"].get("labels", {}) for name, pod in pods.items() if "metadata" in pod}
+
+    def select(selector, candidates=pod_labels):
+        return [name for name, labels in candidates.items() if selector.items() <= labels.items()]
+
+    services = {each["metadata"]["name"]: each for each in first + second if each["kind"] == "Service"}
+    for name in ("first-zookeeper", "first-zookeeper-peers"):
+        assert select(services[name]["spec"]["selector"]) == ["zookeeper"]
+    service_labels = {name: each["metadata"]["labels"] for name, each in services.items()}
+    monitored = find(first, "ServiceMonitor")["spec"]["selector"]["matchLabels"]
+    assert select(monitored, service_labels) == ["first-zookeeper-peers"]
+    policy = find(first, "NetworkPolicy")["spec"]
+    assert select(policy["podSelector"]["matchLabels"]) == ["zookeeper"]
+    restricted, unrestricted = policy["ingress"]
+    assert [select(each["podSelector"]["matchLabels"]) for each in restricted["from"]] == [["zookeeper"], ["backup"]]
+    assert {each["port"] for each in unrestricted["ports"]}.isdisjoint({2888, 3888})
+
+
+@needs_helm
+def test_second_step_of_a_shrink_restarts_no_server():
+    first, second = (find(render({"shrinking": step}), "StatefulSet")["spec"] for step in (True, False))
+    assert (first["replicas"], second["replicas"]) == (5, 3)
+    assert first["template"] == second["template"]
+
+
+@needs_helm
+def test_backup_knows_every_server_that_can_lead():
+    config = tomllib.loads(find(render(SECURED | {"shrinking": True}), "ConfigMap")["data"]["peers.toml"])
+    assert [peer["quorum"] for peer in config["peer"]] == [
+        f"tcp://zookeeper-{n}.zookeeper-peers:2888" for n in range(5)
+    ]
+
+
+@needs_helm
+@pytest.mark.parametrize(("schedule", "age_s", "fires"), [("@hourly", 0, 0), ("@hourly", 9000, 1), ("@daily", 9000, 0)])
+def test_rules_alert_only_for_their_own_release(tmp_path, schedule, age_s, fires):
+    values = {"monitoring": EVERYTHING["monitoring"], "backups": {"schedule": schedule}}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(find(render(values), "PrometheusRule")["spec"]))
+    series = {
+        'trioquorum_serving{job="zookeeper", namespace="default", instance="own"}': 0,
+        'trioquorum_serving{job="zookeeper", namespace="other", instance="foreign"}': 0,
+        'trioquorum_serving{job="other", namespace="default", instance="foreign"}': 0,
+        'kube_cronjob_status_last_schedule_time{cronjob="other-backup", namespace="default"}': 0,
+    }
+    for kind in ("schedule", "successful"):
+        series[f'kube_cronjob_status_last_{kind}_time{{cronjob="zookeeper-backup", namespace="default"}}'] = -age_s
+    counts = {'alertname="ZooKeeperNotServing"': 1, 'instance="foreign"': 0, 'alertname="ZooKeeperBackupFails"': fires}
+    test = {
+        "input_series": [{"series": name, "values": f"{value}+0x40"} for name, value in series.items()],
+        "promql_expr_test": [
+            {
+                "expr": f"count(ALERTS{{{matcher}}}) or vector(0)",
+                "eval_time": "35m",
+                "exp_samples": [{"labels": "{}", "value": count}],
+            }
+            for matcher, count in counts.items()
+        ],
+        "interval": "1m",
+    }
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
+    subprocess.run(["promtool", "test", "rules", "test.yaml"], cwd=tmp_path, check=True)
+
+
+# The scripts
+
+
+@needs_helm
+@pytest.mark.parametrize("replicas", [1, 3, 5, 7])
+def test_every_quorum_of_empty_servers_includes_the_first(tmp_path, replicas):
+    container = find_container({"replicas": replicas})
+    founders = []
+    for number in range(replicas + 2):
+        command, variables = localize(container, tmp_path, {"/entrypoint": "printenv"}, number)
+        names = ["ZOO_MY_ID", "ZOO_SERVERS", "ZOO_CFG_EXTRA"]
+        server_id, servers, extra = subprocess.check_output([*command, *names], env=variables, text=True).splitlines()
+        count = replicas if number < replicas else replicas + 2
+        assert re.findall(r"server\.(\d)=zookeeper-(\d)", servers) == [(str(n + 1), str(n)) for n in range(count)]
+        if "db.autocreate=false" not in extra.split():
+            founders.append(int(server_id))
+    assert founders == list(range(1, replicas // 2 + 2))
+
+
+@contextmanager
+def running_server(directory, values, replacements, pod_number=0):
+    """Run a server's script with the real entry point, and yield the path of its log."""
+    directory.mkdir(exist_ok=True)
+    replacements = replacements | {"/entrypoint": chart.CHART.with_name("entrypoint")}
+    command, variables = localize(find_container(values), directory, replacements, pod_number)
+    log = directory / "log"
+    with log.open("w") as output, subprocess.Popen(command, env=variables, stderr=output, process_group=0) as server:
+        try:
+            yield log
+        finally:
+            os.killpg(server.pid, signal.SIGTERM)
+
+
+@needs_helm
+@pytest.mark.realtime
+@pytest.mark.timeout(240)
+def test_added_majority_waits_for_the_server_with_the_data(tmp_path):
+    """A rollback or `helm template` can grow one server to three without the chart's checks."""
+    numbers = free_ports(9)
+    ports = [numbers[start::3] for start in range(3)]
+    addresses = {
+        f"zookeeper-{number}.zookeeper-peers:2888:3888;2181": "127.0.0.1:{}:{};{}".format(*ports[number])
+        for number in range(3)
+    }
+
+    def start(number, replicas=3):
+        return running_server(tmp_path / str(number), {"replicas": replicas}, addresses, number)
+
+    def run_command(number, *words):
+        command = [sys.executable, "-m", "trioquorum", *words, "--wait=100", f"--ensemble=127.0.0.1:{ports[number][2]}"]
+        return subprocess.check_output(command, text=True)
+
+    with start(0, replicas=1):
+        run_command(0, "create", "/kept", "data")
+    with start(1) as second, start(2) as third:
+        wait_for("a link between the new servers", lambda: all("link_up" in log.read_text() for log in (second, third)))
+        time.sleep(2)  # An election takes a fraction of this.
+        with start(0):
+            assert [run_command(number, "get", "/kept").strip() for number in range(3)] == ["data"] * 3
+
+
+def convert_secrets(directory, files):
+    """Run the server's script up to the entry point, with ``files`` as the keys of the Secrets."""
+    for name, text in files.items():
+        (directory / "secrets" / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / "secrets" / name).write_text(text)
+    replacements = {"/entrypoint": "true", "while sleep 5": "while false"}
+    command, variables = localize(find_container(SECURED), directory, replacements)
+    return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+
+@needs_helm
+def test_passwords_reach_the_server_unchanged(tmp_path):
+    passwords = {"a.b": PASSWORD, "1st": "ends with \\", "c": " &/é\\n; }", "c.second": "$x //"}
+    files = {f"passwords/{name}": text + "\n" * (name == "c") for name, text in passwords.items()}
+    assert convert_secrets(tmp_path, files).returncode == 0
+    jaas = tmp_path / "credentials/jaas.conf"
+    (module,) = parse_jaas(jaas.read_text(), "jaas.conf", {})["Server"]
+    assert module.options["trioquorum_second_c"] == passwords.pop("c.second")
+    assert module.users == passwords
+    assert jaas.stat().st_mode & 0o777 == 0o600
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("files", "complaint"),
+    [
+        *(({"passwords/bob": PASSWORD + end}, "the password of bob") for end in ("\nmore", "\r\n", "${x}")),
+        ({"passwords/bob": ""}, "the password of bob"),
+        ({"passwords/..data": ""}, "passwords.secret is empty"),
+        (dict.fromkeys(("client-tls/ca.crt", "peer-tls/ca.crt"), trustme.CA().cert_pem.bytes().decode()), "same CA"),
+    ],
+)
+def test_unusable_secret_stops_the_start(tmp_path, files, complaint):
+    done = convert_secrets(tmp_path, files)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert complaint in done.stderr
+    assert PASSWORD_MARK not in done.stderr
+
+
+@needs_helm
+@pytest.mark.realtime
+@pytest.mark.timeout(240)
+def test_secured_server_passes_the_test_pod_and_reloads_its_certificate(tmp_path):
+    (tmp_path / "secrets").mkdir()
+    credentials = Credentials(tmp_path / "secrets", "localhost")
+    ports = dict(zip(("2281", "2888", "3888"), free_ports(3), strict=True))
+    replacements = ports | dict.fromkeys(("zookeeper-0.zookeeper-peers", "zookeeper-0"), "localhost")
+    values = SECURED | {"replicas": 1}
+    with running_server(tmp_path, values, replacements) as log:
+        done = run_test_pod(tmp_path, values, replacements)
+        assert done.returncode == 0, done.stdout + done.stderr + log.read_text()
+        credentials.issue()
+        wait_for("the new certificate", lambda: credentials.is_presented("client-tls", ("localhost", ports["2281"])))
+        (tmp_path / "secrets/passwords/admin").write_text("wrong")
+        assert run_test_pod(tmp_path, values, replacements).returncode != 0
+    assert PASSWORD_MARK not in log.read_text()
