@@ -13,7 +13,7 @@ import trio
 
 from tests.kit.samples import sample
 from tests.past.histories import RandomWrites
-from tests.storage.kit import load
+from tests.storage.kit import E1, directory, load, stream, tree_of
 from trioquorum.offline.json_format import describe_node, is_below
 from trioquorum.past.history import HistoryQuery, answer
 from trioquorum.past.log_cursor import Files
@@ -223,3 +223,33 @@ async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_pat
                 await ask(peer, kind="changes", path="/", below=True, complete=True)
         if peer.connected and not peer.had_transfer:
             assert trailer["notes"] == []
+
+
+@pytest.mark.parametrize(
+    ("logged", "is_received", "recorded", "has_note"),
+    [
+        pytest.param(2, True, E1 + 2, True, id="received from a leader that was never established"),
+        pytest.param(3, True, E1 + 2, True, id="the same, with its last transaction in the log"),
+        pytest.param(2, True, 0, True, id="the same, without an origin file"),
+        pytest.param(2, True, E1 + 3, False, id="received from an established leader"),
+        pytest.param(3, False, E1 + 3, False, id="taken by the server"),
+        pytest.param(3, False, 0, False, id="taken by the server, without an origin file"),
+    ],
+)
+@pytest.mark.parametrize("kind", ["tree", "changes"])
+async def test_newest_snapshot_of_a_stopped_server_is_committed_only_with_proof(
+    kind, logged, is_received, recorded, has_note, tmp_path, autojump_clock
+):
+    zxids = [E1 + 1, E1 + 2, E1 + 3]
+    disk = MemoryDisk(directory({0: tree_of()}, zxids[:logged]))
+    db = await load(disk)
+    await (db.replace(stream(tree_of(*zxids)), E1 + 3) if is_received else db.take_snapshot())
+    if recorded:
+        db.origin.note_committed(recorded)
+        await db.origin.save()
+    for name, data in disk.files.items():
+        (tmp_path / name).write_bytes(data)
+    found = []
+    moment = {"at": hex(E1 + 3)} if kind == "tree" else {"below": True}
+    await answer(Files(tmp_path), HistoryQuery(kind=kind, path="/", **moment), NOW_MS, found.append)
+    assert any("may never have been committed" in note for note in found[-1]["notes"]) == has_note

@@ -8,6 +8,7 @@ epoch's records, so the question is asked per epoch. A record is proven committe
 - the log continues without a snapshot transfer into a later epoch: a leader proposes only after a quorum has accepted
   its history;
 - a snapshot that this server took itself is named after it or a later record: only committed transactions are applied;
+- it is in a snapshot of the newest epoch, whose zxid the ``origin`` file shows to be committed;
 - a znode in a later snapshot carries its zxid, or a later one of the same epoch, in its stat;
 - its epoch is 0: a standalone server commits whatever it logs.
 
@@ -20,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from trioquorum.errors import ConfigError, PeerProtocolError
+from trioquorum.errors import ConfigError, PeerProtocolError, StorageError
 from trioquorum.offline.folders import Overlay
 from trioquorum.past.log_cursor import Files, HistoryStart, LogCursor, time_of
 from trioquorum.past.moments import ZXID_MAX, format_time
@@ -121,7 +122,7 @@ class Timeline:
                 return EpochEnd(committed=last, last=last, resumes=resumes)
             if not epoch or self.committed is not None or between:
                 return EpochEnd(committed=ZXID_MAX, last=last)
-            return EpochEnd(committed=inside[-1] if inside else epoch << 32, last=last)
+            return EpochEnd(committed=await self._last_committed_snapshot(epoch, inside), last=last)
         committed = last if not epoch else await self._last_proven_zxid(epoch, inside, between)
         return EpochEnd(
             committed=min(committed, last),
@@ -153,16 +154,31 @@ class Timeline:
 
     async def _last_proven_zxid(self, epoch: int, inside: list[int], between: list[tuple[int, Path]]) -> int:
         """Return the last zxid of ``epoch`` that snapshots prove committed, given that its records end at a gap."""
-        proven = epoch << 32
-        for taken in reversed(inside):
-            if (await self._scan(epoch, taken, only_first=True)).has_first:  # A received snapshot is not in the log.
-                proven = taken
-                break
+        proven = await self._last_logged_snapshot(epoch, inside)
         # Only the snapshot that the log continues from is known to come from an established leader.
         for taken, file in between[-1:]:
             if taken <= await self.usable_until(zxid_epoch(taken)):
                 proven = max([proven, *(zxid for zxid in self._inspect(file)[0] if zxid_epoch(zxid) == epoch)])
         return proven
+
+    async def _last_committed_snapshot(self, epoch: int, inside: list[int]) -> int:
+        """Return the last of the snapshots ``inside`` the newest epoch that is proven committed, or the epoch's start.
+
+        A snapshot alone is no proof, because it may come from a leader that was never established.
+        """
+        recorded = 0
+        with suppress(StorageError):  # An unreadable ``origin`` file proves nothing.
+            recorded = (await Origin.load(Overlay(self._files.snapshot_dir), 0, 0)).committed
+        if not recorded:
+            return await self._last_logged_snapshot(epoch, inside)
+        return max((taken for taken in inside if taken <= recorded), default=epoch << 32)
+
+    async def _last_logged_snapshot(self, epoch: int, inside: list[int]) -> int:
+        """Return the last of the snapshots ``inside`` the epoch whose zxid is in the log, or the epoch's start."""
+        for taken in reversed(inside):
+            if (await self._scan(epoch, taken, only_first=True)).has_first:  # A received snapshot is not in the log.
+                return taken
+        return epoch << 32
 
     async def _scan(self, epoch: int, first: int, *, only_first: bool = False) -> "_Scan":
         """Read the log from the zxid ``first`` to the first record of a later epoch."""
