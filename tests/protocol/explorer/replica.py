@@ -75,6 +75,7 @@ class Replica:
         self.epoch_start = 0  # a leader's last zxid before its first transaction; lost in a crash
         self.committed = self.last_seen = config
         self.role = None
+        self.redials = None  # the leader whose TRUNC it has just refused
         self.outputs = []
 
     @property
@@ -154,7 +155,7 @@ class Replica:
         """End the role. The log is drained before the next one begins."""
         if self.role is not None:
             self.outputs.append(("left",))
-        self.role, self.flushed = None, len(self.log)
+        self.role, self.redials, self.flushed = None, None, len(self.log)
 
     def crash(self):
         """Lose the unflushed records, and restart."""
@@ -197,6 +198,18 @@ class Replica:
         state = self.learner_state() | {"last_zxid": self.standing.joinable_zxid}
         if position and not standing.vouches_for(self.standing, *position):
             state |= {"current_epoch": -1, "last_zxid": -1}
+        self.role = Following(self, leader, Learner(self.sid, observer=False, **state))
+
+    def refuse_truncation(self):
+        """Close the link instead of executing a TRUNC, and remember the leader for a second connection."""
+        leader = self.role.leader
+        self.leave()
+        self.redials = leader
+
+    def redial(self):
+        """Connect to the same leader again without an election, and ask it for a snapshot."""
+        leader, self.redials = self.redials, None
+        state = self.learner_state() | {"current_epoch": -1, "last_zxid": -1}
         self.role = Following(self, leader, Learner(self.sid, observer=False, **state))
 
     def on(self, event, *arguments):

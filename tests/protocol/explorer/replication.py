@@ -29,6 +29,7 @@ from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.votes import Vote
 
 BUDGETS = ("terms", "writes", "syncs", "heartbeats", "crashes", "rejoins", "lost_disks", "transfers", "handovers")
+BUDGETS += ("refusals",)
 
 
 class State(NamedTuple):
@@ -57,7 +58,8 @@ class Replication:
     yet), ``down`` (all frames to learners) and ``flush``. ``only`` restricts an action to some peers. A lost
     disk is empty afterwards, unless ``losses`` names the faults of ``losses.py`` that may strike it instead.
     With ``snapshots``, every synchronization is a SNAP. ``version`` is that of the first configuration; 0 means that
-    reconfiguration is enabled but was never used.
+    reconfiguration is enabled but was never used. ``refusals`` counts the TRUNCs that a learner refuses. Its second
+    connection may reach the same leader in the same term, or in a later one.
     """
 
     voters: int = 3
@@ -70,6 +72,7 @@ class Replication:
     lost_disks: int = 0
     transfers: int = 0
     handovers: int = 0
+    refusals: int = 0
     reconfig: tuple = ()
     version: int = 1
     early_commit: bool = False
@@ -129,6 +132,8 @@ class ReplicationModel(Model):
         for (learner, _), frames in state.down:
             if frames:
                 yield "to", learner
+                if left["refusals"] and frames[0][0][0] == P.TRUNC:
+                    yield "refuse", learner
                 if left["crashes"] and not peers[learner - 1].role.machine.serving:
                     yield from (("crash-during", learner, steps) for steps in (1, 2, 3))
         for peer in peers:
@@ -136,6 +141,8 @@ class ReplicationModel(Model):
             yield from self._fault_actions(peer, peers, left)
             if left["terms"] and peer.sid in peer.committed.voters and peer.log:
                 yield "lead", peer.sid
+            if peer.redials is not None and peers[peer.redials - 1].leads:
+                yield "redial", peer.sid
             for other in peers:
                 if other.leads and other is not peer and self._may_join(peer, other, peers):
                     yield "join", peer.sid, other.sid
@@ -375,6 +382,24 @@ class World:
             position = () if self.peer(sid).complete else (self.peer(leader).epoch, self.peer(leader).last_zxid)
             self.call(sid, "join", leader, *position)
             self.deliver_up(sid, leader)
+
+    def refuse(self, sid):
+        """Refuse a TRUNC. If its leader is still in that term, a second connection must be enough for both to serve."""
+        self.spend("refusals")
+        leader = self.peer(sid).role.leader
+        self.call(sid, "refuse_truncation")
+        if (sid, leader) in self.up:
+            healed = self.model.world(self.state())
+            healed.redial(sid)
+            healed.settle()
+            role = healed.peer(sid).role
+            require(role and role.machine.serving, f"{sid} refuses a TRUNC, and does not serve in the same term")
+
+    def redial(self, sid):
+        leader = self.peer(sid).redials
+        self.up[sid, leader] = self.down[sid, leader] = ()
+        self.call(sid, "redial")
+        self.deliver_up(sid, leader)
 
     def learn_config(self, sid, source):
         config = self.peer(source).committed

@@ -287,6 +287,19 @@ def an_incomplete_replica_reports_no_epoch(patch):
     patch.setattr(standing, "reported_epoch", lambda epoch, complete: epoch)
 
 
+@safeguard("refused-truncation", "does not serve in the same term")
+def a_second_connection_counts_for_newleader(patch):
+    @wrap(patch, EpochAgreement, "propose_epoch")
+    def forget_promise(real, self, sid, accepted):
+        if self._acked and sid in self._ackers:
+            self._uncounted.add(sid)
+        return real(self, sid, accepted)
+
+    @wrap(patch, EpochAgreement, "ack_new_leader")
+    def ignore_uncounted(real, self, sid, zxid):
+        return sid not in self._uncounted and real(self, sid, zxid)
+
+
 def fetch_if(patch, condition):
     for module in (history_transfer, reachability):
         patch.setattr(module, "may_fetch", condition)

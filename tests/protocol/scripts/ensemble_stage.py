@@ -13,7 +13,15 @@ from tests.zab.kit import show, show_all, zx
 from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, DiskFailed, LinkClosed, RequestFailed
-from trioquorum.events import DatabaseLoaded, Established, Event, LearnerSyncing, RoundStarted, SyncReceived
+from trioquorum.events import (
+    DatabaseLoaded,
+    Established,
+    Event,
+    LearnerSyncing,
+    LogUnusable,
+    RoundStarted,
+    SyncReceived,
+)
 from trioquorum.limits import Limits
 from trioquorum.simulator.convergence import recover_tree
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -370,6 +378,18 @@ class EnsembleStage:
             case "loads":
                 return f"{peer} loaded its data {len(self._events(DatabaseLoaded, sid))} times"
         raise ValueError(kind)
+
+    async def syncs(self, peer: str) -> str:
+        """Show every synchronization that a peer began as leader, with the zxid that the learner reported."""
+        return "\n".join(
+            f"{peer} sends {sync.mode} {show(sync.target_zxid)} to {sync.learner}, which reports "
+            + ("-1" if sync.learner_zxid == -1 else show(sync.learner_zxid))
+            for sync in self._events(LearnerSyncing, int(peer))
+        )
+
+    async def warnings(self, peer: str) -> str:
+        """Show a peer's warnings that a log cannot be used for a synchronization."""
+        return "\n".join(f"{peer} warns: {event.reason}" for event in self._events(LogUnusable, int(peer)))
 
     def _events(self, kind: type[Event], peer: int) -> list[Any]:
         return [it.event for it in self._ensemble.trace if isinstance(it.event, kind) and it.peer == peer]

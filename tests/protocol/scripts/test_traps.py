@@ -1,7 +1,8 @@
 """Traps: past ZooKeeper bugs that a rewrite could repeat, each as a script on the real state machines and disks.
 
 A script selects an interpreter with ``use WHAT``: a pure state machine, a database on an in-memory disk, a tree, or a
-whole ensemble in virtual time with a fixed schedule.
+whole ensemble in virtual time with a fixed schedule. The scripts in ``ensemble`` use the same commands for behaviour
+that ZooKeeper does not have.
 """
 
 from collections.abc import Awaitable, Callable
@@ -48,7 +49,7 @@ class Stages:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", scripts("traps"), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", [*scripts("traps"), *scripts("ensemble")], ids=lambda path: path.stem)
 def test_script(path: Path, rewrite: bool) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
