@@ -98,7 +98,9 @@ LOCK_PER_REQUEST = ("fastapi", "flask", "celery-skipping")
 """The examples that have no loop. Their only client calls are those of the lock that each request takes."""
 
 FASTER = {"beat.py": ('"schedule": 60', '"schedule": 0.2')}
-CLIENT_CALL = re.compile(r"(?m)^( +)((?:await |data, stat = )?client\.(?:retry\(\w+\.)?(?:get|set|create|commit)\b.*)")
+CLIENT_CALL = re.compile(
+    r"(?m)^( +)((?:await |data, stat = )?client\.(?:retry\(\w+\.)?(?:get|set|create|commit|transaction)\b.*)"
+)
 
 
 def add_hook(example):

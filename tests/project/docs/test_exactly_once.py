@@ -6,7 +6,7 @@ import socketserver
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count, product
 from random import Random
@@ -17,8 +17,8 @@ import pytest
 from tests.client.servers import place as place
 from tests.kit.samples import sample
 from tests.project.docs.pages import blocks, file_name
-from trioquorum.client import ConnectionLoss
-from trioquorum.client.blocking import Client
+from trioquorum.client import ConnectionLoss, SessionExpiredError
+from trioquorum.client.blocking import Client, Lock
 from trioquorum.wire.records import Op
 
 pytestmark = [pytest.mark.realtime, pytest.mark.timeout(180)]
@@ -127,6 +127,22 @@ def test_fault_before_and_after_each_request(fault, rival, place, operator, add_
 
     tested = next(position for position in count() if not update_with_fault_at(position))
     assert tested >= 2 * 7, "ensure makes four requests, which two reads and the transaction follow"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_update_that_checks_a_lock_is_repeated_under_the_next_lock(is_applied, operator, add_once, monkeypatch):
+    """The lock ends before the first attempt arrives, or between that attempt and its retry."""
+    path = f"/{uuid4().hex}"
+    monkeypatch.setattr(operator, "transaction", lambda: Client.transaction(operator).check_lock(handle))
+    with Lock(operator, f"{path}-lock") as handle:
+        if is_applied:
+            add_once(operator, path, 1, "me", b"1")
+    with nullcontext() if is_applied else pytest.raises(SessionExpiredError, match="its znode is gone"):
+        add_once(operator, path, 1, "me", b"1")
+    with Lock(operator, f"{path}-lock") as handle:
+        add_once(operator, path, 1, "me", b"1")
+    assert read_total_and_markers(operator, path) == (1, {"me"})
 
 
 @pytest.mark.parametrize("updates", sample([5, 50], long=[5]))

@@ -98,7 +98,11 @@ EDITS = {
     },
     "retry-beside-scheduler": PLAIN_JOB | {"term.sleep(math.inf)": f"while True: {RETRY}; term.sleep(1)"},
     "retry-before-shutdown": PLAIN_JOB | {"scheduler.shutdown": f"{RETRY}; scheduler.shutdown"},
-    "retry-in-loop": {"client.ensure(": "client.retry(client.ensure, ", "client.set(": "client.retry(client.set, "},
+    "retry-in-loop": {
+        "client.ensure(": "client.retry(client.ensure, ",
+        "client.transaction(": "client.retry(client.transaction(",
+        ".commit()": ".commit)",
+    },
 }
 
 

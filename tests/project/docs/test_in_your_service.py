@@ -18,7 +18,7 @@ from tests.client.servers import place as place
 from tests.kit.launcher import free_ports, wait_until
 from tests.project.docs.pages import blocks, file_name, read, steps
 from tests.project.docs.user import assert_shown, fetch
-from trioquorum.client import Code, TransactionFailed
+from trioquorum.client import SessionExpiredError
 from trioquorum.client.blocking import Client, Election, Lock
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -176,9 +176,9 @@ def test_delayed_write_of_the_celery_task_loses_no_withdrawal(place, tmp_path, m
         tasks["withdraw"](7, 1)
         delayed_write = attempts[-1]
         tasks["withdraw"](7, 10)
-        with pytest.raises(TransactionFailed) as refusal:
+        with pytest.raises(SessionExpiredError, match="its znode is gone"):
             delayed_write()
-        assert (refusal.value.code, client.get("/accounts/7")[0]) == (Code.NONODE, b"89")
+        assert client.get("/accounts/7")[0] == b"89"
 
 
 def test_embedded_cluster(start, tmp_path):
