@@ -68,7 +68,6 @@ sslQuorumReloadCertFiles=true
 ssl.quorum.clientHostnameVerification=false
 {{- end }}
 {{- if .Values.passwords.secret }}
-java.security.auth.login.config=/credentials/jaas.conf
 sessionRequireClientSASLAuth={{ .Values.passwords.required }}
 {{- end }}
 {{- end }}

@@ -74,6 +74,9 @@ spec:
             - name: ZOO_CFG_EXTRA
               value: >-
                 {{- include "trioquorum.ownSettings" . | nindent 16 }}
+            {{- if .Values.passwords.secret }}
+            - {name: SERVER_JVMFLAGS, value: -Djava.security.auth.login.config=/credentials/jaas.conf}
+            {{- end }}
           ports:
             {{- range $port, $number := include "trioquorum.clientPorts" . | fromYaml }}
             - {name: {{ $port }}, containerPort: {{ $number }}}

@@ -242,7 +242,7 @@ def _renew(release, credentials):
 
 
 def _require_hidden_password(release):
-    pods = release.run("kubectl get pods --output=name").split()
+    pods = release.run("kubectl get pods --field-selector=status.phase!=Pending --output=name").split()
     texts = {pod: release.run(f"kubectl logs {pod}") for pod in pods}
     texts["the objects"] = release.run("kubectl get configmaps,pods,statefulsets,cronjobs --output=yaml")
     for file in (*Path("/proc").glob("[0-9]*/cmdline"), *Path("/proc").glob("[0-9]*/environ")):
