@@ -1,6 +1,7 @@
 """The safety checker detects the violations that it is meant to detect."""
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import cast
 
@@ -8,6 +9,7 @@ import msgspec
 import pytest
 
 from tests.simulator.stage import FOLLOWER, LATE, LEADER, START, Stage
+from tests.storage.kit import stream
 from trioquorum.events import (
     Committed,
     DigestMismatch,
@@ -16,6 +18,7 @@ from trioquorum.events import (
     Event,
     Events,
     PeerStarted,
+    PhaseChanged,
     RoundStarted,
     StateChanged,
     SyncReceived,
@@ -49,6 +52,16 @@ class Peer:
 
     def lead(self, epoch: int) -> None:
         self.tell(Established(role="leader", leader=self.number, epoch=epoch, zxid=epoch << 32))
+
+    def lead_from_epoch_start(self, epoch: int) -> None:
+        """Lead as a real server does, whose tree moves to the start of the epoch."""
+        self.tell(PhaseChanged(phase="synchronization", epoch=epoch))
+        self.db.begin_epoch(epoch << 32)
+        self.lead(epoch)
+
+    async def receive_snapshot(self, source: "Peer") -> None:
+        await self.db.replace(stream(source.db.tree), source.db.last_zxid)
+        self.tell(SyncReceived(mode="SNAP", zxid=self.db.last_zxid, proposals=0))
 
     def follow(self, leader: int, epoch: int) -> None:
         self.tell(Established(role="follower", leader=leader, epoch=epoch, zxid=self.db.last_zxid))
@@ -179,6 +192,53 @@ async def test_detects_sync_reverting_commit() -> None:
     a.commit(*zxids(1, 2))
     with pytest.raises(InvariantViolation, match="a sync never reverts a commit"):
         a.tell(SyncReceived(mode="TRUNC", zxid=EPOCH | 1, proposals=0))
+
+
+async def peers_with_uncommitted_snapshot() -> Sequence[Peer]:
+    """Return three peers that have one commit. The first has sent the second a snapshot with a further proposal."""
+    _, (a, b, c) = await make_peers(3)
+    a.lead(1)
+    for peer in (a, b, c):
+        peer.commit(*zxids(1))
+    a.apply(*zxids(2))
+    await b.receive_snapshot(a)
+    return a, b, c
+
+
+async def test_accepts_discarded_snapshot_of_unestablished_leader() -> None:
+    _, b, c = await peers_with_uncommitted_snapshot()
+    c.lead_from_epoch_start(2)
+    await b.receive_snapshot(c)
+    b.follow(c.number, 2)
+
+
+@pytest.mark.parametrize(("is_established", "kept"), [(False, 0), (True, 1)])
+async def test_detects_sync_reverting_committed_part_of_snapshot(is_established: bool, kept: int) -> None:
+    _, b, _ = await peers_with_uncommitted_snapshot()
+    if is_established:
+        b.lead_from_epoch_start(2)
+    with pytest.raises(InvariantViolation, match="a sync never reverts a commit"):
+        b.tell(SyncReceived(mode="TRUNC", zxid=EPOCH | kept, proposals=0))
+
+
+async def test_detects_leader_missing_commit_that_only_a_snapshot_had() -> None:
+    _, b, c = await peers_with_uncommitted_snapshot()
+    b.lead_from_epoch_start(2)
+    with pytest.raises(InvariantViolation, match="a leader begins with all that is committed"):
+        c.lead_from_epoch_start(3)
+
+
+@pytest.mark.parametrize("damaged", ["", "trees", "sessions"])
+async def test_compares_peers_that_have_only_snapshots(damaged: str) -> None:
+    _, b, c = await peers_with_uncommitted_snapshot()
+    b.lead_from_epoch_start(2)
+    await c.receive_snapshot(b)
+    if damaged == "trees":
+        c.db.tree.set_acl("/", None, 1)
+    elif damaged == "sessions":
+        c.db.tree.sessions[7] = 1000
+    with pytest.raises(InvariantViolation, match=f"equal histories make equal {damaged}") if damaged else nullcontext():
+        c.lead_from_epoch_start(3)
 
 
 async def test_accepts_applied_transaction_lost_in_learner_crash() -> None:

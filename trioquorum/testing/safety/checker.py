@@ -106,9 +106,7 @@ class Safety:
                 )
         self._history.event(peer, db, event)
         if db is not None and isinstance(event, events.Committed | events.Established):
-            # Data from an unestablished leader may go beyond the known commits, so it is not compared.
-            reached = 0 if self._history.lacks(peer) else self._history.reached(peer)
-            self._sessions.check(peer, db.tree, event, reached)
+            self._sessions.check(peer, db.tree, event, self._history.position(peer, db))
 
     def frame(
         self, dialler: int | None, listener: int, port: int, link: int, frame: bytes, *, dialler_sends: bool
@@ -275,8 +273,6 @@ class Sessions:
             )
 
     def _compare(self, peer: int, tree: DataTree, zxid: int) -> None:
-        if not zxid and tree.last_zxid:
-            return  # After disk corruption it starts from a snapshot whose position is unknown.
         known = self._at.setdefault(zxid, dict(tree.sessions))
         invariant(
             known == tree.sessions,

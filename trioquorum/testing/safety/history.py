@@ -1,23 +1,22 @@
-"""The single committed history, and the leader of each epoch."""
+"""The single committed history, and the leader of each epoch.
+
+Only an established peer proves a commit. A leader sends its history before it is established, so a learner's snapshot
+may contain proposals that the next leader discards.
+
+Trees are compared by **position**, the zxid of the last transaction that they contain. The position need not be in
+``history``, because a peer does not report the transactions that it received in a snapshot. The start of an epoch is
+not a transaction: it has the position at which the epoch's leader began.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Final
 
-from trioquorum.events import (
-    Committed,
-    DigestMismatch,
-    Established,
-    Event,
-    PeerStarted,
-    PhaseChanged,
-    SyncReceived,
-    TreeRestored,
-)
+from trioquorum.events import Committed, DigestMismatch, Established, Event, PeerStarted, PhaseChanged, SyncReceived
 from trioquorum.invariants import invariant
 from trioquorum.storage.database import Database
 from trioquorum.testing.safety.digests import check_digest
-from trioquorum.wire.zxid import zxid_counter, zxid_epoch
+from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.learner import follows
 
 RECOMPUTE_INTERVAL: Final = 25
@@ -41,19 +40,23 @@ class DeliveryChecker:
         self._delivered = delivered
         self._newest = -1
         self._payloads: dict[int, int] = {}
-        self._digests: dict[int, int] = {}
-        self._reached: dict[int, int] = {}
+        self._digests: dict[int, int] = {}  # position → the digest of the tree
+        self._last_commit = 0
+        self._reached: dict[int, int] = {}  # peer → its last transaction that is known to be committed
         self._followed: set[tuple[int, int]] = set()  # (follower, epoch)
         self._after_gaps: set[int] = set()  # zxids whose predecessor has not been reported yet
-        self._unreported: set[int] = set()  # last zxids of snapshots that were sent before being reported
-        self._initial_zxids: dict[int, int] = {}  # peer → its last zxid at startup or after synchronization
-        self._restored: dict[int, int] = {}  # peer → the zxid of its restored tree
+        self._epoch_starts: dict[int, int] = {}  # the start of an established epoch → its position
+        self._sync_positions: dict[int, int] = {}  # peer → its position when its last synchronization began
         self._sync_epochs: dict[int, int] = {}  # peer → the epoch that it synchronizes in, if no later one had begun
 
-    def reached(self, peer: int) -> int:
-        """Return the last committed zxid that ``peer`` has delivered; 0 if there is none."""
-        at = bisect_right(self.history, self._reached.get(peer, 0))
-        return self.history[at - 1] if at else 0
+    def position(self, peer: int, db: Database) -> int:
+        """Return the position that the tree of the established ``peer`` must have."""
+        records = db.committed_log.records()
+        return max(records[-1][0] if records else self._position_of(db.last_zxid), self._reached.get(peer, 0))
+
+    def _position_of(self, zxid: int) -> int:
+        """Return the position of a tree at ``zxid``. An epoch that began before the checks stands for itself."""
+        return self._epoch_starts.get(zxid, zxid)
 
     def is_overtaken(self, peer: int, epoch: int) -> bool:
         """Return whether a later term began while ``peer`` was synchronizing its learners for ``epoch``.
@@ -66,13 +69,15 @@ class DeliveryChecker:
     def wiped(self, peer: int) -> None:
         """Forget the progress of ``peer``, whose disk was erased."""
         self._reached.pop(peer, None)
-        self._restored.pop(peer, None)
 
     def event(self, peer: int, db: Database | None, event: Event) -> None:
         """Check the transactions that ``event`` reports as applied by ``peer``."""
         match event:
-            case PhaseChanged(phase="synchronization", epoch=epoch) if epoch > self._newest:
-                self._sync_epochs[peer] = epoch
+            case PhaseChanged(phase="synchronization", epoch=epoch):
+                if db is not None:
+                    self._sync_positions[peer] = self._position_of(db.last_zxid)
+                if epoch > self._newest:
+                    self._sync_epochs[peer] = epoch
             case Established(role="leader", epoch=epoch) if db is not None:
                 self._new_leader(peer, db, epoch)
             case Established(role="standalone") if db is not None:
@@ -90,34 +95,26 @@ class DeliveryChecker:
                 self._compare(peer, db)
             case Committed() if db is not None:
                 self._compare(peer, db)
-            case TreeRestored(zxid=zxid):
-                self._restored[peer] = zxid
-                self._unreported.add(zxid)
             case SyncReceived(mode=mode, zxid=zxid):
-                self._restored.pop(peer, None)
-                self._initial_zxids[peer] = zxid
-                reached = self._reached.get(peer, 0)
-                invariant(zxid >= reached, "a sync never reverts a commit", peer=peer, mode=mode, to=zxid, had=reached)
-                if mode == "SNAP" and zxid_counter(zxid):
-                    self._reached[peer] = zxid
-                    if zxid not in self._payloads:
-                        self._unreported.add(zxid)
-                elif mode == "SNAP":
-                    # An epoch without transactions: its start is not part of the history, and another leader lacks it.
-                    # The leader's own history may end in transactions that it got in a snapshot, and nobody reported.
-                    at = bisect_right(self.history, zxid)
-                    ends = (end for end in self.ends if end < zxid)
-                    self._reached[peer] = max((self.history[at - 1] if at else 0, *ends))
+                position, reached = self._position_of(zxid), self._reached.get(peer, 0)
+                facts = {"peer": peer, "to": zxid, "had": reached}
+                invariant(position >= reached, "a sync never reverts a commit", mode=mode, **facts)
+                if mode == "SNAP":
+                    self._reached[peer] = max(reached, self._last_commit_up_to(position))
             case PeerStarted(last_zxid=zxid):
-                self._initial_zxids[peer] = zxid
                 # A learner may apply what a quorum holds before its own log does, and lose it in a crash.
-                self._reached[peer] = min(zxid, self._reached.get(peer, 0))
+                self._reached[peer] = min(self._position_of(zxid), self._reached.get(peer, 0))
             case DigestMismatch(zxid=zxid):
                 invariant(False, "trees match their recorded digests", peer=peer, zxid=zxid)
 
+    def _last_commit_up_to(self, position: int) -> int:
+        """Return the last transaction up to ``position`` that is known to be committed; 0 if there is none."""
+        at = bisect_right(self.history, position)
+        return max((self.history[at - 1] if at else 0, *(end for end in self.ends if end <= position)))
+
     def _new_leader(self, peer: int, db: Database, epoch: int) -> None:
-        if peer in self._restored:
-            self._reached[peer] = self._restored.pop(peer)
+        if peer in self._sync_positions:
+            self._epoch_starts.setdefault(epoch_start_zxid(epoch), self._sync_positions[peer])
         if self.is_overtaken(peer, epoch):
             self._compare(peer, db)
             self.leaders[epoch] = peer
@@ -128,12 +125,9 @@ class DeliveryChecker:
         self.leaders[epoch] = peer
         self.ends.add(self._reached.get(peer, 0))
         self._newest = epoch
-        if self.history and not self.lacks(peer):
-            # A history with missing or extra transactions gives a different digest.
-            expected = self._digests.get(self.history[-1])
-            invariant(
-                expected in (None, db.tree.digest), "a leader begins with all that is committed", epoch=epoch, peer=peer
-            )
+        position = self.position(peer, db)
+        facts = {"epoch": epoch, "peer": peer, "position": position, "committed": self._last_commit}
+        invariant(position >= self._last_commit, "a leader begins with all that is committed", **facts)
 
     def _compare(self, peer: int, db: Database) -> None:
         """Check that the transactions applied by ``peer`` since the last check match or extend the history."""
@@ -147,43 +141,25 @@ class DeliveryChecker:
             new.append((zxid, payload))
         for zxid, payload in reversed(new):
             self._record_commit(peer, zxid, payload, previous)
-            previous = reached = zxid
-        if not db.committed_log.records():
-            # It has only a snapshot: one that survived corruption, or one from a leader that never finished
-            # synchronizing and so never reported it. The tree may also be at the start of an epoch.
-            last = db.tree.last_zxid
-            reached = last if zxid_counter(last) else max(self._initial_zxids.get(peer, 0), self._reached.get(peer, 0))
-            if reached not in self._payloads:
-                if zxid_counter(reached):
-                    self._reached[peer] = reached
-                    self._unreported.add(reached)
-                return
-        self._reached[peer] = reached
-        at = bisect_right(self.history, reached)
+            previous = zxid
+        position = self.position(peer, db)
+        if zxid_counter(position):
+            self._reached[peer] = position
+            self._last_commit = max(self._last_commit, position)
         # Reading the digest has side effects on the tree, so some ensembles run without digests.
-        if at and db.tree.keeps_digest and not self.lacks(peer):
-            zxid, digest = self.history[at - 1], db.tree.digest
-            expected = self._digests.setdefault(zxid, digest)
-            invariant(expected == digest, "equal histories make equal trees", peer=peer, zxid=zxid)
-            if zxid % RECOMPUTE_INTERVAL == 1:
+        if position and db.tree.keeps_digest:
+            digest = db.tree.digest
+            expected = self._digests.setdefault(position, digest)
+            invariant(expected == digest, "equal histories make equal trees", peer=peer, zxid=position)
+            if position % RECOMPUTE_INTERVAL == 1:
                 check_digest(db.tree)
-
-    def lacks(self, peer: int) -> bool:
-        """Return whether the history of ``peer`` ends in unreported transactions, so that digests cannot be compared.
-
-        The leader that sent them may have failed before it was established.
-        """
-        reached = self._reached.get(peer, 0)
-        at = bisect_right(self.history, reached)
-        last = self.history[at - 1] if at else 0
-        return any(last < zxid <= reached for zxid in self._unreported)
 
     def _record_commit(self, peer: int, zxid: int, payload: bytes, previous: int | None) -> None:
         history = self.history
         at = bisect_left(history, zxid)
         if at == len(history) or (history[at] > zxid and history[at] in self._after_gaps):
             invariant(
-                at < len(history) or zxid_epoch(zxid) >= self._newest or any(zxid <= end for end in self._unreported),
+                at < len(history) or zxid_epoch(zxid) >= self._newest or zxid <= self._last_commit,
                 "a leader has delivered all of earlier epochs",
                 peer=peer,
                 zxid=zxid,
@@ -192,7 +168,6 @@ class DeliveryChecker:
             history.insert(at, zxid)
             self._payloads[zxid] = hash(payload)
             self._after_gaps.add(zxid)
-            self._unreported.discard(zxid)
             self._delivered(zxid, payload)
         same = history[at] == zxid and self._payloads[zxid] == hash(payload)
         invariant(same, "all peers commit the same transactions", peer=peer, zxid=zxid, committed=history[at])
