@@ -40,6 +40,16 @@ def txn_paths(txn: Txn) -> list[str]:
     return list(_paths(txn.record))
 
 
+def txn_operations(txn: Txn) -> list[tuple[int, Record]]:
+    """Return the type and record of each operation of a transaction; a failed multi has none."""
+    if not isinstance(txn.record, MultiTxn):
+        return [(txn.header.type, txn.record)]
+    parts = txn.record.txns or []
+    if any(part.type == Op.ERROR for part in parts):
+        return []
+    return [(part.type, decode_record(part.type, part.data or b"")[0]) for part in parts]
+
+
 def is_below(path: str, top: str) -> bool:
     """Whether ``path`` is ``top`` or a descendant of it."""
     return path == top or path.startswith(top.rstrip("/") + "/")

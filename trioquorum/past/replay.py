@@ -24,7 +24,8 @@ import msgspec
 import trio
 
 from trioquorum.errors import CorruptSnapshot, PeerProtocolError
-from trioquorum.offline.json_format import is_below, txn_type_name
+from trioquorum.offline.fuzzy_snapshots import CREATES, ExactnessCheck
+from trioquorum.offline.json_format import is_below, txn_operations, txn_type_name
 from trioquorum.offline.snapshots import read_decompressed
 from trioquorum.past.log_cursor import Files, HistoryStart, LogCursor, time_of, written_ms
 from trioquorum.past.moments import ZXID_MAX, format_time
@@ -43,16 +44,11 @@ from trioquorum.wire.records import Op, Perm
 from trioquorum.wire.txn import (
     CheckVersionTxn,
     CloseSessionTxn,
-    CreateContainerTxn,
-    CreateTtlTxn,
-    CreateTxn,
     DeleteTxn,
-    MultiTxn,
     SetAclTxn,
     SetDataTxn,
     Txn,
     TxnHeader,
-    decode_record,
     decode_txn,
 )
 from trioquorum.wire.zxid import hexadecimal, zxid_counter, zxid_epoch
@@ -60,16 +56,11 @@ from trioquorum.wire.zxid import hexadecimal, zxid_counter, zxid_epoch
 OLDER_CVERSION: Final = -2
 """A parent cversion that is lower than any real one, so that a create leaves the parent's counter unchanged."""
 
-
-CLOCK_SKEW_MS: Final = 2000
-"""Allowed clock skew between the server that wrote a snapshot and the leader."""
-
 FIRST_ZXIDS: Final = (1, 0x1_0000_0001)
 """The first zxid in the log of a server that started empty: standalone, and in an ensemble."""
 
 _TYPE_FIELD: Final = slice(28, 32)
 _CLOSE_SESSION: Final = int(Op.CLOSE_SESSION).to_bytes(4, "big", signed=True)
-_CREATES: Final = (CreateTxn, CreateContainerTxn, CreateTtlTxn)
 
 
 class Replay:
@@ -100,7 +91,7 @@ class Replay:
         self._dropped = 0
         self._damaged = False
         self.exact_from = 0
-        self._has_digest = False
+        self._snapshot_without_digest: tuple[int, Path] | None = None  # the loaded one, with its zxid
         self._contiguous = False
         self.tree = _new_tree()
         self.part = part
@@ -113,6 +104,7 @@ class Replay:
         length = len(self._loaded.top.encode()).to_bytes(4, "big") if self._loaded.depth == 0 else b""
         self._needle = length + self._loaded.top.encode()
         self._placeholders: set[str] = set()
+        self._missing: set[str] = set()  # The snapshot lacks them, so they were deleted while it was written.
         self._cursor: LogCursor | None = None
 
     # Loading a snapshot
@@ -136,7 +128,7 @@ class Replay:
 
     def _begin_before(self, found: list[tuple[int, Path]]) -> None:
         """Start at the oldest log. A later snapshot supplies the znodes that have not changed since."""
-        self.zxid, self._contiguous = 0, False
+        self.zxid, self._contiguous, self._snapshot_without_digest = 0, False, None
         self.tree = _new_tree()
         begins = next((zxid for zxid, _ in self._files.logs()), 0)
         if self._starts_empty():
@@ -166,20 +158,26 @@ class Replay:
         bases = [taken for taken, _ in reversed(self._files.snapshots()) if taken <= zxid]
         if not bases and self._starts_empty():
             bases = [-1]
+        is_doubtful = False
         for base in bases:
             self.notes.clear()
             self.gaps.clear()
             await self.load_snapshot(base)
             if not self._contiguous or self.zxid > zxid:
                 break  # No snapshot this old can be loaded.
-            loaded = self.zxid
             await self.apply_until(zxid)
             if gap := await self._gap_at(zxid, until_next=until_next):
                 if base != bases[0]:
                     break
                 raise HistoryUnavailable("; ".join([gap.describe(), *(self.notes if self._damaged else ())]))
-            if self.exact_from <= zxid and not await self._has_later_changes(loaded):
+            if self.exact_from <= zxid and await self._is_exact():
                 return
+            is_doubtful |= self.exact_from <= zxid
+        if is_doubtful:
+            raise HistoryUnavailable(
+                f"the tree at {hexadecimal(zxid)} cannot be rebuilt from these files: the snapshot before it may "
+                "contain later changes; try a later moment or another server"
+            )
         start = await HistoryStart.first(self._files, after=await self._exact_after(zxid))
         raise HistoryUnavailable(
             "; ".join([f"the tree at {hexadecimal(zxid)} cannot be rebuilt from these files", *self.notes])
@@ -229,38 +227,14 @@ class Replay:
         lost = self._dropped > self.zxid
         return Gap(after=self.zxid, after_ms=self.time_ms, before=zxid, before_ms=time_ms, uncommitted=lost)
 
-    async def _has_later_changes(self, loaded: int) -> bool:
-        """Return whether the tree shows changes after ``self.zxid`` that the snapshot at ``loaded`` does not declare.
-
-        Without a digest, only stats date a snapshot, and they miss ACL changes and some deletions. So compare the tree
-        with the transactions that were logged while the snapshot was being written.
-        """
-        file = dict(self._files.snapshots()).get(loaded)
-        if self._has_digest or file is None or not loaded:
-            return False
-        cursor, until_ms = LogCursor(self._files, self.zxid, lambda _: None), written_ms(file) + CLOCK_SKEW_MS
-        replaced: set[str] = set()
-        while (batch := await cursor.next_batch()) and time_of(batch[0][1]) <= until_ms:
-            for zxid, payload in batch:
-                if zxid > self.zxid and self._needle in payload:
-                    for record, path in self._subtree_operations(payload):
-                        node = self.tree.nodes.get(path)
-                        if path not in replaced and not _precedes(node, record):
-                            return True
-                        if not isinstance(record, SetAclTxn | SetDataTxn):
-                            replaced.add(path)
-        return False
-
-    def _subtree_operations(self, payload: bytes) -> list[tuple[TxnRecord, str]]:
-        """Return the operations of a transaction that change the subtree, with their paths."""
-        found: list[tuple[TxnRecord, str]] = []
-        with suppress(PeerProtocolError):
-            for _, record in txn_operations(decode_txn(payload)):
-                if isinstance(record, CloseSessionTxn):
-                    found += [(DeleteTxn(path), path) for path in record.paths or ()]
-                elif isinstance(record, (*_CREATES, DeleteTxn, SetAclTxn, SetDataTxn)):
-                    found.append((record, record.path or ""))
-        return [(record, path) for record, path in found if self._loaded.covers(path)]
+    async def _is_exact(self) -> bool:
+        """Return whether the files prove that the snapshot has put no change after ``self.zxid`` into the tree."""
+        if self._snapshot_without_digest is None:
+            await trio.lowlevel.checkpoint()
+            return True
+        taken, file = self._snapshot_without_digest
+        check = ExactnessCheck(self.tree, self.zxid, file, taken, self._loaded.covers, self._needle)
+        return not any(map(self._loaded.covers, self._missing)) and await check.run(self._files.log_dir)
 
     def _zxids_in(self, file: Path) -> tuple[list[int], int | None]:
         """Return the zxids in the stats of a snapshot's subtree, and the digest if it describes the file's own zxid."""
@@ -291,7 +265,8 @@ class Replay:
             return False
         self.tree = tree
         self._placeholders.clear()
-        self._has_digest = parser.digest is not None
+        self._missing.clear()
+        self._snapshot_without_digest = (zxid, file) if parser.digest is None else None
         self.exact_from = max(zxid, parser.newest_zxid if parser.digest is None else parser.digest.zxid)
         return True
 
@@ -467,8 +442,8 @@ class Replay:
         reports = self._report is not None and self.part.covers(path)
         before = self._version(tree, path, header.zxid) if reports else None
         known = True
-        may_read = self._reader is None or isinstance(record, _CREATES) or (node is not None and self.may_read(path))
-        if isinstance(record, _CREATES):
+        may_read = self._reader is None or isinstance(record, CREATES) or (node is not None and self.may_read(path))
+        if isinstance(record, CREATES):
             if node is not None:  # The fuzzy snapshot already contained it.
                 tree.delete(path, header.zxid)
             self._require(parent_of(path))
@@ -487,6 +462,8 @@ class Replay:
         apply_part(tree, header, kind, record)
         if what != "changed":
             self._placeholders.discard(path)
+        if what in ("created", "deleted"):
+            self._missing.discard(path)
         if reports and self._report is not None and may_read and (what == "deleted" or self.may_read(path)):
             change = Change(
                 zxid=header.zxid,
@@ -516,6 +493,7 @@ class Replay:
         for each in reversed(missing):
             self.tree.create(each, None, None, 0, OLDER_CVERSION, 0, 0)
             self._placeholders.add(each)
+            self._missing.add(each)
 
     def _version(self, tree: DataTree, path: str, zxid: int) -> Version | None:
         node = tree.nodes.get(path)
@@ -602,20 +580,3 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 def _new_tree() -> DataTree:
     return DataTree(keeps_digest=False)
-
-
-def txn_operations(txn: Txn) -> list[tuple[int, TxnRecord]]:
-    """Return the type and record of each operation of a transaction; a failed multi has none."""
-    if not isinstance(txn.record, MultiTxn):
-        return [(txn.header.type, txn.record)]
-    parts = txn.record.txns or []
-    if any(part.type == Op.ERROR for part in parts):
-        return []
-    return [(part.type, decode_record(part.type, part.data or b"")[0]) for part in parts]
-
-
-def _precedes(node: Node | None, record: TxnRecord) -> bool:
-    """Return whether ``node`` can be the state of a znode before ``record`` was applied to it."""
-    if node is None or isinstance(record, _CREATES):
-        return node is None and isinstance(record, _CREATES)
-    return not isinstance(record, SetAclTxn) or data_and_acl_versions(node)[1] < record.version

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 
 from trioquorum.errors import PeerProtocolError
+from trioquorum.offline.json_format import txn_operations
 from trioquorum.past.log_cursor import Files, LogCursor
-from trioquorum.past.replay import txn_operations
 from trioquorum.wire.txn import CreateSessionTxn, CreateTxn, SetDataTxn, decode_txn
 
 RECORDS_MAX: Final = 100_000
