@@ -16,8 +16,8 @@
     Logins, TLS, the audit log, four-letter words and file permissions, crossed with every address and way of starting.
 ``protocol/``
     The model checker (``explorer``), stories as text files (``scripts``), whole ensembles in memory
-    (``recovery``, ``reconfig``, and ``ensembles`` for the other features), and the scenarios of ZooKeeper's own server
-    tests (``upstream``).
+    (``recovery``, ``reconfig``, and ``ensembles`` for the other features), a dense stress of synchronization
+    (``stress``), and the scenarios of ZooKeeper's own server tests (``upstream``).
 ``robustness/``
     Mutated bytes (``fuzz``), and clients and peers that violate the protocol (``hostile``).
 """

@@ -96,6 +96,13 @@ def seeds(night: Night) -> Iterator[Step]:
         yield Step(f"from {offset}", f"{COMPILED} python -m trioquorum simulate {options}")
 
 
+def synchronization(night: Night) -> Iterator[Step]:
+    """Fresh runs of the stress that interrupts synchronizations: 150 in a slice, and 3,000 in all."""
+    for offset in range(0, SEEDS_PER_DATE if night.full else 3 * SEEDS_PER_STEP, SEEDS_PER_STEP):
+        options = f"--seed {night.date.toordinal() * SEEDS_PER_DATE + offset} --runs {SEEDS_PER_STEP}"
+        yield Step(f"from {offset}", f"python -m tests.protocol.stress {options}")
+
+
 def lint(night: Night) -> Iterator[Step]:
     """The two slow rules of flake8-async."""
     files = _find_slowly_linted_files()
@@ -219,6 +226,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "mutation": mutation,
     "instructions": instructions,
     "seeds": seeds,
+    "synchronization": synchronization,
     "lint": lint,
     "upstream": upstream,
     "previous": previous,
