@@ -151,6 +151,11 @@ class WebSocketListener:
         """The configured host and the actual port."""
         return self._address
 
+    @property
+    def places(self) -> list[Address]:
+        """The bound address of each listening socket."""
+        return [Address(self._address.scheme, *each.socket.getsockname()[:2]) for each in self._listening]
+
     async def accept(self) -> Link:
         """Accept the next link that has completed its handshake.
 
@@ -293,7 +298,7 @@ class WebSocketTransport:
         return WebSocketListener(self, listening, bound, frame_bytes_max)
 
     async def connect(self, address: Address, *, frame_bytes_max: int) -> WebSocketLink:
-        """Try the host's addresses in turn. The caller sets the timeout with a cancel scope.
+        """Try the host's addresses with staggered starts. The caller sets the timeout with a cancel scope.
 
         Raises:
             ConnectFailed: no address accepts the connection, the name does not resolve, or the handshake is rejected.

@@ -18,6 +18,8 @@ import trio
 
 from trioquorum.config.settings import Settings
 from trioquorum.events import ClientsListening, PortBlocked
+from trioquorum.net.host_names import resolve_host
+from trioquorum.net.ip_addresses import is_ip
 from trioquorum.net.listening import BACKLOG
 from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.pipeline.service import Service
@@ -66,6 +68,7 @@ class ClientPorts:
         self._settings = settings
         self._limits = shared.limits
         self._bound: dict[Address, socket.socket | Listener] = {}
+        self._names: dict[Address, Address] = {}  # the configured address for each from ``bind_new_addresses``
         self._changed = trio.Event()
         self._ports: list[ServedPort] = []
         self._retired: list[trio.CancelScope] = []  # ports that serve the remaining clients of a removed address
@@ -109,6 +112,36 @@ class ClientPorts:
             if bound.scheme != "admin":  # The web page's in-process address is of no use to any client.
                 self._events.emit(ClientsListening(address=str(bound)))
         await trio.lowlevel.checkpoint()
+
+    @property
+    def named_addresses(self) -> list[Address]:
+        """The configured addresses whose socket is bound to an IP address of a host name."""
+        bound = [each for each in self._configured_addresses if each.scheme in _SOCKETS and each in self._bound]
+        return [each for each in bound if each.host not in WILDCARD_HOSTS and not is_ip(each.host)]
+
+    async def bind_new_addresses(self) -> None:
+        """Add a listener for each host name that no longer resolves to a bound address. No listener is closed.
+
+        A name that cannot be resolved or bound is skipped, because the next call tries again.
+        """
+        for named in self.named_addresses:
+            with trio.move_on_after(REBIND_RETRY_S), suppress(OSError):
+                places = await resolve_host(named.host, named.port)
+                places.sort(key=lambda place: place[0] != socket.AF_INET)  # IPv4 is preferred, as at the start.
+                resolved = [Address(named.scheme, name[0], name[1]) for _, name in places]
+                if named.port and named in self._bound and set(resolved).isdisjoint(self.addresses):
+                    self._bind_first_available(named, resolved)
+
+    def _bind_first_available(self, named: Address, resolved: Iterable[Address]) -> None:
+        for address in resolved:
+            with suppress(OSError):
+                self._bound[address], self._names[address] = _listen(address, self._settings), named
+                self._events.emit(ClientsListening(address=str(address)))
+                self._changed.set()
+                return
+
+    def _is_wanted(self, address: Address) -> bool:
+        return address in self._configured_addresses or self._names.get(address) in self._configured_addresses
 
     def set_addresses(self, addresses: Sequence[Address]) -> None:
         """Change the client addresses. As in ZooKeeper, TCP and TLS clients of a removed one stay connected."""
@@ -175,11 +208,12 @@ class ClientPorts:
                 offload = worker_port.serve_connection
             while True:
                 self._changed = trio.Event()
-                while removed := [address for address in self._bound if address not in self._configured_addresses]:
+                while removed := [address for address in self._bound if not self._is_wanted(address)]:
                     if removed[0] in stops:
                         stops.pop(removed[0])()
+                    self._names.pop(removed[0], None)
                     await _close(self._bound.pop(removed[0]))
-                blocked = self._bound.keys() != set(self._configured_addresses) and not await self._try_bind()
+                blocked = not self._bound.keys() >= set(self._configured_addresses) and not await self._try_bind()
                 for address in self._bound:
                     if address not in stops:
                         stops[address] = self._start_port(address, offload, nursery)

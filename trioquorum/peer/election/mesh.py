@@ -35,8 +35,10 @@ from trioquorum.events import (
     FrameDropped,
     LinkDown,
     LinkUp,
+    PortBlocked,
 )
 from trioquorum.limits import Limits
+from trioquorum.peer.links.binding import PortBinding
 from trioquorum.peer.links.java import PeerDialects, request_call_back, wrap_inbound, wrap_outbound
 from trioquorum.peer.links.listening import Refusals, listen, strip_port
 from trioquorum.peer.links.mesh_peer import LOGGED_DIALS_MAX, MeshPeer
@@ -110,7 +112,31 @@ class ElectionMesh:
         self._handshakes: dict[trio.CancelScope, None] = {}
         self._nursery: trio.Nursery | None = None
         self._listening = trio.CancelScope()
-        self.is_listening = False
+        self._binding: PortBinding | None = None
+        self._blocked: PortBlocked | None = None  # the last failure of ``bind_new_addresses``
+
+    @property
+    def is_listening(self) -> bool:
+        """True while the election port is bound."""
+        return self._binding is not None
+
+    @property
+    def follows_name(self) -> bool:
+        """True if the election port is bound to the IP addresses of a host name."""
+        return self._binding is not None and self._binding.follows_name
+
+    async def bind_new_addresses(self) -> None:
+        """Also listen on the addresses that the own host name has gained. A failure is logged once."""
+        if self._binding is None or self._nursery is None:
+            return
+        reported, self._blocked = self._blocked, None
+        try:
+            await self._binding.refresh(self._nursery)
+        except OSError as error:
+            reason = f"its host name now resolves to {error.filename}: {error.strerror}"
+            self._blocked = PortBlocked(kind=KIND, address=str(self._my_address), reason=reason)
+            if self._blocked != reported:
+                self._events.emit(self._blocked)
 
     def _build_hello(self) -> bytes:
         return encode_hello(Hello(sid=self._my_id, address=str(self._my_address), protocol=PROTOCOL))
@@ -193,7 +219,9 @@ class ElectionMesh:
             OSError: our address cannot be bound; ``filename`` holds it.
             LinkClosed: (in a group) the listening socket broke.
         """
-        listener: Listener | None = await self._listen(self._limits.election_port_patience_s or math.inf)
+        listener: Listener | None = await self._listen(
+            self._my_address, self._limits.election_port_patience_s or math.inf
+        )
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for peer in self._peers.values():
@@ -204,30 +232,31 @@ class ElectionMesh:
                     with trio.CancelScope() as self._listening:
                         if listener is None:
                             # This address came from a reconfiguration, so wait indefinitely for it to become free.
-                            listener = await self._listen(math.inf)
-                        self.is_listening = True
-                        async with aclosing(listener):
-                            await self._accept(listener, nursery)
-                    listener, self.is_listening = None, False
+                            listener = await self._listen(self._my_address, math.inf)
+                        self._binding = PortBinding(self._listen, self._my_address, partial(self._accept, nursery))
+                        async with aclosing(self._binding):
+                            await self._accept(nursery, listener, self._binding.adopt(listener))
+                    listener = self._binding = None
             finally:
                 # The membership may still change during shutdown, but no more peers are dialled.
                 self._nursery = None
 
-    async def _listen(self, timeout_s: float) -> Listener:
+    async def _listen(self, address: Address, timeout_s: float = 0.0) -> Listener:
         frame_max = self._limits.election_frame_bytes_max
-        return await listen(self._transports, self._my_address, frame_max, self._events, kind=KIND, timeout_s=timeout_s)
+        return await listen(self._transports, address, frame_max, self._events, kind=KIND, timeout_s=timeout_s)
 
-    async def _accept(self, listener: Listener, nursery: trio.Nursery) -> None:
-        while True:
-            link = await listener.accept()
-            if len(self._handshakes) >= self._limits.handshake_links_max:
-                # A real peer identifies itself at once, so evict the connection that has been silent longest.
-                longest = next(iter(self._handshakes))
-                del self._handshakes[longest]
-                longest.cancel(reason="too many pending handshakes")
-            timeout = trio.CancelScope(deadline=trio.current_time() + self._handshake_timeout_s)
-            self._handshakes[timeout] = None
-            nursery.start_soon(self._serve_inbound, link, timeout, name=f"election link from {link.remote}")
+    async def _accept(self, nursery: trio.Nursery, listener: Listener, scope: trio.CancelScope) -> None:
+        with scope:
+            while True:
+                link = await listener.accept()
+                if len(self._handshakes) >= self._limits.handshake_links_max:
+                    # A real peer identifies itself at once, so evict the connection that has been silent longest.
+                    longest = next(iter(self._handshakes))
+                    del self._handshakes[longest]
+                    longest.cancel(reason="too many pending handshakes")
+                timeout = trio.CancelScope(deadline=trio.current_time() + self._handshake_timeout_s)
+                self._handshakes[timeout] = None
+                nursery.start_soon(self._serve_inbound, link, timeout, name=f"election link from {link.remote}")
 
     # -- outbound links --------------------------------------------------------------------------------------------
 

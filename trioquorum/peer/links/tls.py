@@ -175,6 +175,10 @@ class _TlsListener:
     def address(self) -> Address:
         return self._inner.address
 
+    @property
+    def places(self) -> list[Address]:
+        return getattr(self._inner, "places", [])
+
     async def accept(self) -> Link:
         link = await self._inner.accept()
         return _AcceptedLink(link, self._tls, self._frame_bytes_max) if isinstance(link, ByteLink) else link

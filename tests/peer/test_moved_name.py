@@ -1,0 +1,92 @@
+"""A running server also listens on the new addresses of its own host name, and never closes a working listener."""
+
+import socket
+import sys
+
+import pytest
+
+import trioquorum
+from tests.kit.certificates import Authority
+from tests.kit.launcher import free_ports, peer_table, wait_until
+from trioquorum.config import load_peers_toml
+
+pytestmark = [
+    pytest.mark.realtime,
+    pytest.mark.skipif(sys.platform == "darwin", reason="127.0.0.2 is not a loopback address there"),
+]
+
+OLD, NEW, FOREIGN = "127.0.0.2", "127.0.0.3", "192.0.2.1"
+
+
+class Dns:
+    """Resolves ``own.test`` to ``addresses``, or fails if there are none."""
+
+    def __init__(self, monkeypatch):
+        self.addresses, self.lookups, self._getaddrinfo = [OLD], 0, socket.getaddrinfo
+        monkeypatch.setattr(socket, "getaddrinfo", self._resolve)
+
+    def _resolve(self, host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002
+        hosts = [host]
+        if host in ("own.test", b"own.test") and not flags & socket.AI_NUMERICHOST:
+            self.lookups += 1
+            if not (hosts := self.addresses):
+                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return [found for each in hosts for found in self._getaddrinfo(each, port, family, type, proto, flags)]
+
+    def change(self, *addresses):
+        """Change the addresses, and wait until the server has had time to act on them."""
+        self.addresses, before = list(addresses), self.lookups
+        wait_until("the server resolves its name", lambda: self.lookups > before + 5)
+
+
+def accepts(ip, port):
+    with socket.socket() as connection:
+        return connection.connect_ex((ip, port)) == 0
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    monkeypatch.setattr("trioquorum.peer.quorum_peer.NAME_CHECK_LOOKING_S", 0.01, raising=False)
+    return Dns(monkeypatch)
+
+
+def create_server(folder, scheme="tcp", tables=""):
+    """Return a server whose only other peer is down, and its election and client port."""
+    quorum, election, client, *others = free_ports(5)
+    own = {"quorum": f"{scheme}://own.test:{quorum}", "election": f"{scheme}://own.test:{election}"}
+    other = {key: f"{scheme}://127.0.0.1:{port}" for key, port in zip(own, others, strict=True)}
+    file = folder / "peers.toml"
+    file.write_text(tables + peer_table(1, **own, client=f"tcp://own.test:{client}") + peer_table(2, **other))
+    return trioquorum.Server(load_peers_toml(file, 1, folder / "data")), election, client
+
+
+@pytest.mark.parametrize("kind", ["tcp", "tls", "ws", "tcp+ws"])
+def test_ports_follow_the_own_name(tmp_path, dns, kind):
+    ca = Authority(tmp_path)
+    tls = f"[peer_tls]\nkey_file = '{ca.issue('peer.pem', 'own.test')}'\ntrust_file = '{ca.file}'\n"
+    server, election, client = create_server(tmp_path, "tcp", tls) if kind == "tls" else create_server(tmp_path, kind)
+    with server:
+        wait_until("the election port is open", lambda: accepts(OLD, election))
+        dns.addresses = [FOREIGN, NEW]
+        wait_until("both ports have followed", lambda: accepts(NEW, election) and accepts(NEW, client))
+        for ip in (OLD, NEW):
+            with socket.create_connection((ip, client), 20) as connection:
+                connection.sendall(b"srvr")
+                assert b"not currently serving" in connection.recv(1000)
+        assert accepts(OLD, election)
+    assert not any(accepts(ip, port) for ip in (OLD, NEW) for port in (election, client))
+
+
+@pytest.mark.parametrize("addresses", [(), (FOREIGN,), (NEW,), (OLD, NEW)], ids=["outage", "foreign", "in use", "both"])
+def test_listeners_stay_if_the_name_cannot_be_bound(tmp_path, dns, caplog, addresses):
+    server, election, client = create_server(tmp_path)
+    with server:
+        wait_until("the election port is open", lambda: accepts(OLD, election))
+        with socket.create_server((NEW, election)), socket.create_server((NEW, client)):
+            dns.change(*addresses)
+            assert (accepts(OLD, election), accepts(OLD, client)) == (True, True)
+            if addresses:
+                wait_until("the cause is logged", lambda: f"now resolves to tcp://{addresses[-1]}" in caplog.text)
+            assert caplog.text.count("now resolves to") == bool(addresses)
+        dns.addresses = [NEW]
+        wait_until("both ports have followed", lambda: accepts(NEW, election) and accepts(NEW, client))
