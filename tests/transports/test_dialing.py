@@ -3,12 +3,14 @@
 import errno
 import socket
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 import trio
 
 from trioquorum.errors import ConnectFailed
 from trioquorum.net import dialing
+from trioquorum.tools.monitor.admin_client import Credentials, get_json
 from trioquorum.transport import Address, Transports
 
 pytestmark = pytest.mark.realtime
@@ -127,6 +129,22 @@ async def test_blocking_dial_uses_the_next_address_even_in_trios_thread(names):
         dialing.connect_host_blocking("a.test", listener.getsockname()[1], 20) as connected,
     ):
         assert (connected.getpeername(), connected.gettimeout()) == (listener.getsockname(), 20)
+
+
+async def test_admin_request_tries_and_names_every_address(names):
+    names["a.test"] = ["127.0.0.2", HERE]
+
+    async def respond(stream):
+        await stream.receive_some()
+        await stream.send_all(b'HTTP/1.0 200 OK\r\n\r\n{"leader_id": 1}')
+
+    async with trio.open_nursery() as nursery:
+        (listener,) = await nursery.start(partial(trio.serve_tcp, respond, 0, host=HERE))
+        url = f"http://a.test:{listener.socket.getsockname()[1]}"
+        assert await trio.to_thread.run_sync(get_json, url, "/", Credentials(), 20) == {"leader_id": 1}
+        nursery.cancel_scope.cancel()
+    error = (await trio.to_thread.run_sync(get_json, url, "/", Credentials(), 20))["error"]
+    assert all(each in error for each in names["a.test"])
 
 
 async def test_timeout_names_every_address(names):
