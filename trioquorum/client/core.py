@@ -16,14 +16,16 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from trioquorum.client.advice import add_refusal_advice
+from trioquorum.client.failures import ReplyTooLarge
 from trioquorum.client.login import NO_LOGIN, Login
 from trioquorum.client.loss import CLOSED
 from trioquorum.client.watches import Table, Watcher, Watches, WatchEvent
-from trioquorum.errors import Code, LinkClosed, LocalProtocolError, PeerProtocolError, RequestFailed
+from trioquorum.errors import Code, FrameRefused, LinkClosed, LocalProtocolError, PeerProtocolError, RequestFailed
 from trioquorum.limits import Limits
 from trioquorum.net.framing import FrameSplitter
 from trioquorum.wire.client import frame
 from trioquorum.wire.records import (
+    WRITES,
     ConnectRequest,
     ConnectResponse,
     EventType,
@@ -186,7 +188,11 @@ class Core:
             PeerProtocolError: the connection must be dropped; the effects yielded so far remain valid.
             LinkClosed: the handshake has failed on this connection, but may succeed on another.
         """
-        for payload in self._splitter.feed(received):
+        try:
+            payloads, refusal = self._splitter.feed(received), None
+        except FrameRefused as error:
+            payloads, refusal = error.frames, error
+        for payload in payloads:
             if self.state is not _CONNECTED and self.state.ended:
                 return
             if self._handshaking:
@@ -195,6 +201,11 @@ class Core:
                 yield from self._on_sasl_reply(self._exchange, payload)
             else:
                 yield from self._on_frame(payload)
+        if refusal is not None:
+            # Replies arrive in order. The outcome of a write stays unknown, since it may have been executed.
+            if refusal.size > refusal.limit and self._pending and self._pending[0].op not in WRITES:
+                self._pending[0].refusal = refusal
+            raise refusal
 
     def _connect_response(self, payload: bytes) -> Iterator[Effect]:
         answer, end = ConnectResponse.decode_from(payload, 0)
@@ -463,12 +474,15 @@ class Request(Generic[T]):
     """
 
     __slots__ = (
-        "abandoned", "body", "deadline", "decode", "error", "op", "reason", "result", "wake", "watch", "xid", "zxid",
+        "abandoned", "body", "deadline", "decode", "error", "op", "reason", "refusal", "result", "wake", "watch", "xid",
+        "zxid",
     )  # fmt: skip
 
     result: T
     reason: str
     """Details of the failure beyond the error code."""
+    refusal: FrameRefused
+    """Set if the reply exceeds the client's limit."""
 
     def __init__(self, op: Op, body: bytes, decode: Decode[T], watch: tuple[Table, str, Watcher] | None = None) -> None:
         self.op = op
@@ -485,6 +499,9 @@ class Request(Generic[T]):
     def outcome(self) -> T:
         """Return the result of a completed request, or raise ``RequestFailed``."""
         if self.error is not None:
+            if hasattr(self, "refusal"):
+                reason = f"the reply has {self.refusal.size} bytes, and the client's limit is {self.refusal.limit}"
+                raise ReplyTooLarge(Code.CONNECTIONLOSS, request_path(self.op, self.body), reason)
             reason = getattr(self, "reason", "")
             if self.error is Code.UNIMPLEMENTED and self.op == Op.CREATE_TTL:
                 reason = "TTL znodes need the server setting extended_types_enabled (zookeeper.extendedTypesEnabled)"

@@ -17,7 +17,7 @@ from typing import Final, NoReturn, TypeVar
 import anyio
 
 from trioquorum.client.callbacks import LOGGER
-from trioquorum.errors import Code, RequestFailed, leaves
+from trioquorum.errors import Code, ConnectionLoss, RequestFailed, leaves
 
 T = TypeVar("T")
 
@@ -44,8 +44,14 @@ class FailureKind(Enum):
     FINAL = "final"
 
 
+class ReplyTooLarge(ConnectionLoss):
+    """The client has dropped its connection, because the reply to this read exceeds its limit. A retry would too."""
+
+
 def classify(error: RequestFailed) -> FailureKind:
     """Return the kind of a failure."""
+    if isinstance(error, ReplyTooLarge):
+        return FailureKind.FINAL
     if error.code in _UNKNOWN:
         return FailureKind.UNKNOWN
     return FailureKind.TRANSIENT if error.code in _TRANSIENT else FailureKind.FINAL
@@ -59,7 +65,8 @@ def is_session_failure(error: BaseException) -> bool:
 
 def common_reason(group: BaseExceptionGroup[BaseException]) -> BaseException | None:
     """Return the most severe error of a group that holds only lost-server errors, and None for any other group."""
-    found = {error.code if isinstance(error, RequestFailed) else None: error for error in leaves(group)}
+    errors = sorted(leaves(group), key=lambda error: isinstance(error, ReplyTooLarge))  # It has caused the others.
+    found = {error.code if isinstance(error, RequestFailed) else None: error for error in errors}
     return found[min(found, key=_MOST_SEVERE_FIRST.index)] if found.keys() <= set(_MOST_SEVERE_FIRST) else None
 
 
