@@ -121,12 +121,13 @@ async def test_holder_keeps_its_lock_when_a_minority_fails(network, tmp_path, ch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lookup_s", [0, 1.2])
-async def test_new_client_leaves_a_frozen_server(network, monkeypatch, lookup_s):
+@pytest.mark.parametrize(("lookup_s", "probe_delay_s"), [(0, 0.5), (1.2, 0.5), (0, 600)])
+async def test_new_client_leaves_a_frozen_server(network, monkeypatch, lookup_s, probe_delay_s):
+    monkeypatch.setattr("trioquorum.client.attempts.PROBE_DELAY_S", probe_delay_s)
     monkeypatch.setattr("secrets.SystemRandom.shuffle", lambda _, addresses: addresses.sort())
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         network.addresses, network.ports, network.lookup_s = V4[:3], {V4[0]: frozen.getsockname()[1]}, lookup_s
-        async with connect_tcp(NAME):
+        async with connect_tcp(NAME, session_timeout_ms=LONG_MS):
             assert (network.tried[0], network.tried[-1] != V4[0]) == (V4[0], True)
 
 
