@@ -13,6 +13,7 @@ from tests.storage.kit import TIME_MS, Heard, load, set_data
 from trioquorum.config import standalone
 from trioquorum.events import DiskNearlyFull, FilesPurged, HistoryShortened
 from trioquorum.limits import Limits
+from trioquorum.peer.upkeep import snapshot_scheduler
 from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_writer import DiskSpaceMonitor
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -115,6 +116,18 @@ async def test_other_files_displace_only_as_much_history_as_they_need(layout, st
         assert server.measure_use() < 0.9
         assert not server.space.nearly_full
     assert len(server.heard.of(HistoryShortened)) == 1
+
+
+@pytest.mark.slow
+async def test_first_purge_of_large_writes_drops_only_a_small_part(autojump_clock, monkeypatch):
+    """With the default ``snap_count``, only the size of the volume causes snapshots."""
+    monkeypatch.setattr(snapshot_scheduler, "LOG_BYTES_MIN", VALUE_BYTES)
+    server = Server(LAYOUTS[0])
+    server.limits = Limits(scrub_bytes_per_s=0)
+    async with server.run(history_hours=48):
+        await server.fill()
+    oldest, _ = sorted_by_zxid(server.small.files, SNAPSHOT)[0]
+    assert oldest < server.db.last_zxid / 3
 
 
 async def test_history_gives_way_entirely_before_writes_are_refused(autojump_clock):

@@ -68,6 +68,7 @@ class SnapshotScheduler:
         self._sealed = False
         self._retains_history = bool(config.history_hours or config.history_bytes_max)
         self._shortened_at = -math.inf
+        self._headroom_max = math.inf  # the headroom of the log's volume once a history has its full share
         self._scrub_at = trio.current_time() + SCRUB_PAUSE_S_MIN
         self._repairs = 0
         self._schedule_next(*db.replayed)
@@ -86,7 +87,8 @@ class SnapshotScheduler:
         large = self._config.snapshot_log_bytes > 0 and log.appended_bytes >= self._due_bytes
         # The retained snapshots and the logs between them must fit into the volume.
         space = self._disk_space
-        share = space.headroom_of(space.log_free_bytes) // (limits.snapshots_kept + 1)
+        # A history shrinks by whole logs, so they must be small even while the volume is still empty.
+        share = min(space.headroom_of(space.log_free_bytes), self._headroom_max) // (limits.snapshots_kept + 1)
         logged = log.appended_bytes - self._bytes_before
         # On a shared volume, a snapshot that is larger than the log it replaces would only use more space.
         fills_volume = share > 0 and logged >= max(share, LOG_BYTES_MIN, self._snapshot_bytes() * space.shares_volume)
@@ -225,9 +227,11 @@ class SnapshotScheduler:
             return stored_bytes - int(HISTORY_SHARE * (stored_bytes + space.headroom_of(free_bytes)))
 
         stored, snapshot_free = await self._db.stored_bytes(), space.snapshot_free_bytes - self._snapshot_bytes()
+        logs = await self._db.log_bytes()
+        usable = (stored if space.shares_volume else logs) + space.headroom_of(space.log_free_bytes)
+        self._headroom_max = max((1 - HISTORY_SHARE) * usable, LOG_BYTES_MIN)
         if space.shares_volume:
             return Excess(total_bytes=exceed(stored, snapshot_free))
-        logs = await self._db.log_bytes()
         return Excess(snapshot_bytes=exceed(stored - logs, snapshot_free), log_bytes=exceed(logs, space.log_free_bytes))
 
     async def _report_shortened_history(self) -> None:
