@@ -9,9 +9,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from tests.protocol.ensembles import free_space
+from tests.simulator.kit import events_of
 from tests.storage.kit import TIME_MS, Heard, load, set_data
 from trioquorum.config import standalone
-from trioquorum.events import DiskNearlyFull, FilesPurged, HistoryShortened
+from trioquorum.errors import RequestFailed
+from trioquorum.events import DiskIsFull, DiskNearlyFull, FilesPurged, HistoryShortened
 from trioquorum.limits import Limits
 from trioquorum.peer.upkeep import snapshot_scheduler
 from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
@@ -140,6 +143,28 @@ async def test_history_gives_way_entirely_before_writes_are_refused(autojump_clo
         assert not server.space.nearly_full
         assert len(sorted_by_zxid(server.small.files, SNAPSHOT)) == 1
     assert len(server.heard.of(HistoryShortened)) == 1
+
+
+async def test_disk_that_other_files_fill_completely_keeps_much_of_its_history(autojump_clock):
+    """The disk fills between two measurements, so a write fails and the server restarts."""
+    settings, limits = replace(free_space.SETTINGS, history_hours=48), Limits(snap_count=10)
+    async with free_space.ensemble_of_disks(peers=1, settings=settings, limits=limits) as (ensemble, disks):
+        await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            await client.create("/state")
+            for _ in range(150):
+                await client.set("/state", bytes(free_space.RESERVE // 10))
+                await trio.sleep(0.5)
+            await trio.sleep(0.03)  # The measurements are aligned to tenths of a second.
+            stored = ensemble.peers[1].disk.used_bytes()
+            disks.leave(1, 10)
+            with pytest.raises(RequestFailed):
+                await client.set("/state", bytes(20_000))
+            await trio.sleep(10)
+            await client.set("/state", bytes(1000))
+        assert events_of(ensemble, DiskIsFull)
+        assert events_of(ensemble, HistoryShortened)
+        assert ensemble.peers[1].disk.used_bytes() > 0.4 * stored
 
 
 async def test_history_that_fits_is_kept_and_a_later_shortage_is_reported_again(autojump_clock):

@@ -297,7 +297,7 @@ SAFEGUARDS = {
         "CONNECTIONLOSS: /state",
     ),
     "a disk that ran full is purged": Safeguard(
-        async_stub(peer_run, "_purge_full_disk"),
+        async_stub(peer_run, "purge_full_disk"),
         on_mock_clock(full_disk.test_disk_that_ran_full_is_freed_by_a_purge),
         "TooSlowError",
     ),

@@ -11,8 +11,10 @@ from trioquorum.config import ServerConfig
 from trioquorum.errors import DiskFailed, DiskFull, StorageError
 from trioquorum.events import Events, HistoryShortened, SnapshotFailed
 from trioquorum.storage.database import Database
+from trioquorum.storage.disk_interface import Disk
 from trioquorum.storage.log_writer import DiskSpaceMonitor, LogActivityTimer
-from trioquorum.storage.retention import Excess, HistoryRetention
+from trioquorum.storage.retention import Excess, HistoryRetention, compact, purge
+from trioquorum.storage.snapshot_files import total_size
 
 PURGE_INTERVAL_S: Final = 3600.0
 """Old files are purged at startup, at this interval, and after each snapshot."""
@@ -66,7 +68,7 @@ class SnapshotScheduler:
         self._purge_at = trio.current_time()
         self._reclaimed_at = (0, -1)  # the log position and the free space at the last attempt
         self._sealed = False
-        self._retains_history = bool(config.history_hours or config.history_bytes_max)
+        self._retains_history = _retains_history(config)
         self._shortened_at = -math.inf
         self._headroom_max = math.inf  # the headroom of the log's volume once a history has its full share
         self._scrub_at = trio.current_time() + SCRUB_PAUSE_S_MIN
@@ -206,8 +208,7 @@ class SnapshotScheduler:
         """Delete the files that neither recovery nor the history needs. Return whether space limited the history."""
         config, shortened, history = self._config, trio.Event(), None
         if self._retains_history:
-            since_ms = self._wall_ms() - config.history_hours * HOUR_MS if config.history_hours else 0
-            history = HistoryRetention(since_ms, config.history_bytes_max, await self._find_excess(), shortened.set)
+            history = _build_retention(config, self._wall_ms(), await self._find_excess(), shortened.set)
         await self._db.purge(config.limits.snapshots_kept, history)
         if shortened.is_set():
             await self._report_shortened_history()
@@ -242,3 +243,52 @@ class SnapshotScheduler:
             await self._disk_space.measure()
             self._events.emit(HistoryShortened(stored_bytes=stored, free_bytes=self._disk_space.free_bytes))
         self._shortened_at = now
+
+
+async def purge_full_disk(
+    config: ServerConfig, disks: tuple[Disk, Disk], space: DiskSpaceMonitor, events: Events, now_ms: int
+) -> None:
+    """Purge old files after the disk ran full; all but the newest snapshot, if that allows the peer to restart.
+
+    A history loses only as much as the restart needs, because the scheduler then frees the rest.
+    """
+    if _retains_history(config):
+        await _shorten_for_restart(config, disks, space, events, now_ms)
+    else:
+        await purge(*disks, config.limits.snapshots_kept, events)
+        await space.measure()
+    if space.free_bytes < space.restart_bytes <= space.free_bytes + await total_size(*disks):
+        await compact(*disks, events)
+
+
+async def _shorten_for_restart(
+    config: ServerConfig, disks: tuple[Disk, Disk], space: DiskSpaceMonitor, events: Events, now_ms: int
+) -> None:
+    """Delete the oldest history until the peer has the space to restart, or no history is left."""
+    needed, has_shortened = space.restart_bytes, False
+    await space.measure()
+    while True:
+        # The total applies even if space seems free, because a quota may have caused the error.
+        excess = Excess(total_bytes=needed)
+        if not space.shares_volume:
+            excess = Excess(needed - space.snapshot_free_bytes, needed - space.log_free_bytes, needed)
+        shortened = trio.Event()
+        history = _build_retention(config, now_ms, excess, shortened.set)
+        await purge(*disks, config.limits.snapshots_kept, events, history)
+        await space.measure()
+        has_shortened |= shortened.is_set()
+        if not shortened.is_set() or space.free_bytes >= needed:
+            break
+    if has_shortened:
+        events.emit(HistoryShortened(stored_bytes=await total_size(*disks), free_bytes=space.free_bytes))
+
+
+def _retains_history(config: ServerConfig) -> bool:
+    return bool(config.history_hours or config.history_bytes_max)
+
+
+def _build_retention(
+    config: ServerConfig, now_ms: int, excess: Excess, on_shortened: Callable[[], object]
+) -> HistoryRetention:
+    since_ms = now_ms - config.history_hours * HOUR_MS if config.history_hours else 0
+    return HistoryRetention(since_ms, config.history_bytes_max, excess, on_shortened)
