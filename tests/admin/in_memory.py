@@ -8,7 +8,7 @@ from trio.testing import memory_stream_pair
 from tests.admin.scene import HOST, answer_of
 from trioquorum.admin.feed import EventFrame, convert_event, convert_frame, decode_frames, pack_frames
 from trioquorum.admin.server import Admin
-from trioquorum.admin.settings import AdminSettings
+from trioquorum.admin.settings import AdminLimits, AdminSettings
 from trioquorum.peer.run import serve
 from trioquorum.tools.backup.create import FRAME_BYTES_MAX, copy_tree
 from trioquorum.tools.monitor.explaining import PeerEvent, group_elections
@@ -18,14 +18,15 @@ from trioquorum.transport import Transports
 class AdminPorts:
     """Gives each peer an admin port at each start. Create it before the peers start."""
 
-    def __init__(self, ensemble):
+    def __init__(self, ensemble, limits=None):
         self.admins = {}
+        self._settings = AdminSettings(host="127.0.0.1", port=8081, limits=limits or AdminLimits())
         self._ensemble = ensemble
         for peer in ensemble.peers.values():
             peer.serve = self._serve
 
     async def _serve(self, config, events, env):
-        admin = self.admins[config.my_id] = Admin(config, events, AdminSettings(host="127.0.0.1", port=8081), env)
+        admin = self.admins[config.my_id] = Admin(config, events, self._settings, env)
         events.subscribe(admin.read)
         await serve(admin.with_bridge_address(config), events, admin.watched(env))
 

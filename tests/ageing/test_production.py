@@ -1,0 +1,124 @@
+"""An ensemble that has run for days, with backups and routine procedures, keeps every promise of a fresh one."""
+
+import random
+import traceback
+
+import pytest
+import trio
+
+from tests.ageing.production import HISTORY_HOURS, PATH, open_production_ensemble
+from tests.kit.patches import check_patch, interpreted_only
+from tests.protocol.recovery.removals import edit, stub
+from trioquorum.admin.event_broadcaster import Hub
+from trioquorum.errors import first_cause
+from trioquorum.past.history import HistoryQuery, answer
+from trioquorum.past.log_cursor import Files
+from trioquorum.past.moments import format_time
+from trioquorum.peer import history_guard
+from trioquorum.peer.leader.discovery import LeaderDiscovery
+from trioquorum.peer.leader.leading import Leading
+from trioquorum.peer.upkeep import health, memory_monitor
+from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
+from trioquorum.storage import log_writer
+from trioquorum.testing import MemoryEnsemble, seeded
+from trioquorum.testing.safety import Safety
+
+SHORT_HOUR_S = 75
+"""The shortest hour with which ``history_hours`` is still a whole number."""
+EXTRA_HOURS_MAX = 6
+"""The age by which files may exceed the history. A purge keeps whole logs, of which one covers up to 100 minutes."""
+
+POLL_INTERVALS = (
+    (health, "POLL_S"),
+    (health, "IDLE_POLL_S"),
+    (memory_monitor, "POLL_S"),
+    (history_guard, "PROGRESS_POLL_S"),
+    (log_writer, "IDLE_SPACE_POLL_S"),
+)
+
+REVERTS = {
+    "a backup ends kept connections": (
+        edit(Leading.new_leader_acked, "if is_backup(handler.sid):", "if False:"),
+        "the clients of the followers were disconnected",
+    ),
+    "a leader remembers every backup": (
+        edit(LeaderDiscovery.epoch_to_propose, "if not is_backup(sid):", "if True:"),
+        "a table grows",
+    ),
+    "probes evict the election": (stub(Hub, "is_routine", False), "explain has changed its report"),
+    "a full history is dropped at once": (
+        edit(SnapshotScheduler._find_excess, "if space.free_bytes < 0:", "if True:"),
+        "HistoryUnavailable",
+    ),
+}
+"""For each fault, the patch that brings it back, and a part of the failure that it must cause."""
+
+
+async def live(hour_s, seed):
+    async with open_production_ensemble(hour_s, seed) as system:
+        await system.live()
+    return system
+
+
+async def query_history(folder, now_ms, **query):
+    found = []
+    await answer(Files(folder), HistoryQuery(path=PATH, **query), now_ms, found.append)
+    return found
+
+
+async def check_undo(system, folder):
+    """Check that the files at each leader change restore the oldest promised state, and hold little before it."""
+    for files, committed, now_ms, at_ms, versions in system.undo_queries:
+        for file in folder.iterdir():
+            file.unlink()
+        for name, data in files.items():
+            (folder / name).write_bytes(data)
+        node, _ = await query_history(folder, now_ms, kind="tree", at=format_time(at_ms), committed=committed)
+        assert node["version"] in versions
+        *_, end = await query_history(folder, now_ms, kind="changes", first=hex(committed), committed=committed)
+        age_hours = (now_ms - end["seen_from"]["time_ms"]) / 1000 / system.hour_s
+        assert age_hours < HISTORY_HOURS + EXTRA_HOURS_MAX, "the data directory grows"
+
+
+def reduce_idle_work(monkeypatch):
+    """Sample pauses, memory and disks less often, and leave the protocol checker to the short run."""
+    monkeypatch.setattr(MemoryEnsemble, "_on_frame_sent", lambda *_: None)
+    monkeypatch.setattr(Safety, "check", lambda *_: None)
+    for module, name in POLL_INTERVALS:
+        monkeypatch.setattr(module, name, 60.0)
+
+
+def age(hour_s, folder):
+    seed = random.randrange(1 << 32)
+    system = seeded.run(seed, live, hour_s, seed, until_s=80 * hour_s)
+    print(dict(system.counts))
+    trio.run(check_undo, system, folder)
+    assert system.counts["backups"] >= 70
+
+
+@pytest.mark.long
+def test_ensemble_keeps_its_promises_in_a_short_run(tmp_path):
+    age(SHORT_HOUR_S, tmp_path)
+
+
+@pytest.mark.nightly
+def test_ensemble_keeps_its_promises_for_three_days(monkeypatch, tmp_path):
+    reduce_idle_work(monkeypatch)
+    age(3600, tmp_path)
+
+
+@interpreted_only
+@pytest.mark.parametrize("fault", REVERTS)
+def test_patch_still_applies(fault):
+    check_patch(REVERTS[fault][0])
+
+
+@pytest.mark.nightly
+@interpreted_only
+@pytest.mark.parametrize("fault", REVERTS)
+def test_short_run_fails_with_a_fix_reverted(fault, monkeypatch, tmp_path):
+    revert, failure = REVERTS[fault]
+    revert(monkeypatch)
+    with pytest.raises(Exception) as caught:
+        age(SHORT_HOUR_S, tmp_path)
+    assert failure in "".join(traceback.format_exception_only(first_cause(caught.value)))
