@@ -193,7 +193,7 @@ def power(night: Night) -> Iterator[Step]:
 
 
 def ageing(night: Night) -> Iterator[Step]:
-    """Hundreds of restarts and elections while every recipe is used.
+    """Hundreds of restarts and elections while every recipe is used, and three virtual days of routine operation.
 
     Afterwards, znodes, watches, files and memory must be within fixed bounds. These tests run every night at full size,
     whereas ``tests`` reaches each case once in a rotation.
