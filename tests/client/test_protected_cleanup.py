@@ -1,10 +1,10 @@
-"""The manual's recipe for a cleanup that a cancellation must not interrupt, as it is written in ``api/locks.md``."""
+"""The manual's recipe for a cleanup that a cancellation must not interrupt, as ``lost-locks.md`` shows it."""
 
 import asyncio
 
 import pytest
 
-from tests.project.docs.pages import blocks
+from tests.project.docs.pages import blocks, file_name
 
 TURNS = 10
 """Enough turns of the event loop for a cancellation to reach every task."""
@@ -12,7 +12,7 @@ TURNS = 10
 
 def load_recipe(clean_up):
     """Return the recipe's function ``work``, with ``clean_up`` as its cleanup."""
-    (program,) = blocks("ops/docs/api/locks.md", "python")
+    (program,) = (it for it in blocks("ops/docs/lost-locks.md", "python") if file_name(it) == "protected_cleanup.py")
     namespace = {"__name__": "protected_cleanup"}
     exec(program, namespace)  # noqa: S102
     namespace["clean_up"] = clean_up

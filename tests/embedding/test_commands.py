@@ -111,7 +111,7 @@ def test_lock_runs_a_command(places):
 
 @pytest.mark.parametrize("command", sorted(NEED_STOPPED_INSTANCES))
 def test_restored_and_recovered_directories_start_a_cluster_with_a_new_secret(command, places, tmp_path):
-    """The steps of ``cluster-deployment.md``."""
+    """The steps of ``cluster.md``."""
     members = [f"127.0.0.1:{port}" for port in free_ports(2)]
     folders = [tmp_path / name for name in "ab"]
     if command == "restore":

@@ -15,9 +15,19 @@ a step has dropped a cancellation, each ``await`` of the task leads to one of th
 Cancelling at the very next ``await`` would be simpler, but the task continues normally after the drop, and may have
 entered a ``finally`` clause. A repetition must not interrupt that cleanup, so a failed probe repeats nothing either.
 
-The fix is partial. Add a loop that it misses to the table in ``api/locks.md``, and add no rule here. When support for
-Python 3.11 ends, delete this module, ``runtime/wait_for.py``, the backstop's ``repeater`` and the scope's
-``is_notified``.
+The fix is partial. These loops run until the backstop's session timeout:
+
+- A loop that, after ``wait_for``, awaits only tasks, ``gather`` or the end of a ``TaskGroup``.
+- A loop that awaits only in a ``while`` condition or an ``async with`` line.
+- A loop that catches an error which ``wait_for`` raises in place of the cancellation.
+- A child of an ``asyncio.TaskGroup`` whose body sees the loss first.
+
+``handle.check()`` stops each of them, but only between iterations. If an iteration takes long, the first three can run
+as children of an AnyIO task group instead, with their cleanup in a shield. ``lost-locks.md`` lists the loops that never
+stop. Add a loop that the fix misses to one of these lists, and add no rule here.
+
+When support for Python 3.11 ends, delete this module, ``runtime/wait_for.py``, the backstop's ``repeater`` and the
+scope's ``is_notified``.
 """
 
 import asyncio

@@ -10,7 +10,10 @@
    such a report. If a ``retry`` began before the end of that timeout, its writes other than ``ensure`` fail until its
    function returns, releases the lock, or tries to acquire it again.
 
-Both clients follow them, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no rule.
+A client that is cut off cannot see the deletion of the znode, so its calls can wait for the whole outage.
+
+Both clients follow these rules, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no
+rule.
 
 These rules do not stop the holder's code. ``asyncio_scopes.py`` cancels it on asyncio, and ``blocking/waits.py`` ends
 the calls in which a thread waits for other clients.

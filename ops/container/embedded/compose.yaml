@@ -1,4 +1,4 @@
-# Three instances of a service that embeds its servers; see ops/docs/cluster-deployment.md.
+# Three instances of a service that embeds its servers; see ops/docs/cluster.md.
 x-environment: &environment
   MEMBERS: app-1,app-2,app-3
   SECRET: ${SECRET:?set it to a long random string}

@@ -1,4 +1,4 @@
-"""The programs of the page on asyncio and Trio do what the page says."""
+"""The programs of the pages on async code and on lost locks do what the pages say."""
 
 import sys
 from pathlib import Path
@@ -12,15 +12,15 @@ from trioquorum.client.blocking import Client
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
-PAGE = "ops/docs/async.md"
-SHOWN = dict(steps("".join(blocks(PAGE, "console"))))
+PAGES = ("ops/docs/async.md", "ops/docs/lost-locks.md")
+SHOWN = dict(steps("".join(text for page in PAGES for text in blocks(page, "console"))))
 
 
 @pytest.fixture
 def user(tmp_path, zookeeper):
     user = User(tmp_path, Path(sys.executable).parent)
     user.env |= checkout_variables()
-    for program in blocks(PAGE, "python"):
+    for program in (text for page in PAGES for text in blocks(page, "python")):
         user.save(program.replace("127.0.0.1:2181", zookeeper.hosts))
     return user
 
@@ -48,3 +48,15 @@ def test_the_worker_cleans_up_after_a_loss_and_works_again(user, zookeeper):
         zookeeper.expire(wait_for_updates())
         expect(worker, "cleaned up\nthe lock was lost\nworking\n")
         wait_for_updates()
+
+
+def test_the_scheduler_runs_its_job(user):
+    """``test_holders_during_faults.py`` checks that the scheduler stops in time."""
+    pytest.importorskip("apscheduler")
+    with user.start("python scheduled.py") as leader:
+        expect(leader, "reporting\n")
+
+
+def test_the_protected_cleanup_runs(user):
+    """``tests/client/test_protected_cleanup.py`` cancels it."""
+    assert user.run("python -W error protected_cleanup.py") == "working\n"

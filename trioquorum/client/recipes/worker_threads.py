@@ -4,6 +4,10 @@
 they are submitted, and those of AnyIO and Trio when the claim ends. After a bare ``acquire``, closing the client waits
 for these jobs only during its grace period.
 
+No public interface lists those jobs, so the first lock wraps the event loop's ``run_in_executor``, and the client
+inspects the stacks of worker threads. The wrapper stays after the client has closed, and passes on jobs from outside a
+lock unchanged.
+
 Two kinds of job cannot be attributed, and delay a release by at most one session timeout: a job whose context cannot be
 found, and, if the task that called ``acquire`` has ended and an unrelated one releases, every job that began since.
 """
