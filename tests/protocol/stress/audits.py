@@ -104,13 +104,21 @@ class ServerAudit:
         has_discarded = any(zxid_epoch(zxid) < zxid_epoch(self._copy.committed) for zxid in own - committed)
         self._may_lead = committed <= own and not has_discarded
 
+    def _choose_targets(self):
+        """Return each target of a TRUNC that keeps all commits, and two earlier starts of epochs.
+
+        No leader orders a truncation of commits. But a log cannot tell which transactions are committed, and a gap
+        before the start of an epoch is the hardest one to notice. A start that has a snapshot is left out, because
+        that snapshot may contain later commits.
+        """
+        earlier = self._reference.chain(self._last_zxid)[:-1]
+        legal = [zxid for zxid in earlier if zxid >= self._last_commit and zxid_counter(self._last_zxid)]
+        exempt = {*legal, *(zxid for zxid, _ in sorted_by_zxid(self._files, SNAPSHOT))}
+        starts = [zxid for zxid in earlier if not zxid_counter(zxid) and zxid not in exempt]
+        return legal + self._rng.sample(starts, min(len(starts), 2))
+
     async def _truncate(self, reader, files, *, knows_base=True):
-        """Try each truncation that a leader could order, which is any that keeps all commits."""
-        if not zxid_counter(self._last_zxid):
-            return
-        for target in self._reference.chain(self._last_zxid)[:-1]:
-            if target < self._last_commit:
-                continue
+        for target in self._choose_targets():
             db, zxid = await _load(disk := MemoryDisk(files)), target
             try:
                 await (db if knows_base else forget_base(db)).truncate(target)

@@ -54,7 +54,10 @@ class Writer:
         with suppress(LinkClosed), trio.move_on_after(TIMEOUT_S):
             for _ in range(0 if link is None else count):
                 link.send_nowait(self._next_request(delete_rate))
-                await (link.receive() if waits else trio.sleep(0.003))
+                if waits:
+                    await link.receive()
+                else:
+                    await trio.sleep(0.003)
 
     def _next_request(self, delete_rate):
         self._xid += 1

@@ -20,6 +20,7 @@ from tests.protocol.stress.audits import DirectoryCopy, audit_all
 from tests.protocol.stress.client import Writer
 from tests.protocol.stress.faults import Interruption, Nemesis
 from tests.protocol.stress.reference import Reference, content, is_refused_truncation, paths_in
+from tests.storage.kit import Stream
 from trioquorum import events
 from trioquorum.config import Settings
 from trioquorum.errors import NotHandedOver, NotRestored
@@ -275,11 +276,7 @@ class StressRun:
     async def _restore(self, leader):
         """Replace the ensemble's tree with a copy that lacks one znode. No log has that transaction."""
         db = self._peers[leader].database
-
-        async def pieces():
-            yield b"".join(snapshot_chunks(db.tree, db.last_zxid, 100_000))
-
-        tree = await db.receive(pieces())
+        tree = await db.receive(Stream([b"".join(snapshot_chunks(db.tree, db.last_zxid, 100_000))]))
         for path in sorted(paths_in(content(tree)))[:1]:
             tree.delete(path, tree.last_zxid)
         self.reference.restoring = content(tree)
