@@ -3,7 +3,6 @@
 Such a server is running and may have a quorum, so a report must name the certificate instead of those two causes.
 """
 
-import re
 import ssl
 from typing import Final
 
@@ -31,14 +30,3 @@ def describe_certificate_refusal(error: BaseException) -> str:
 def is_certificate_refusal(problem: str) -> bool:
     """Return whether a ``problem`` of a report contains a result of ``describe_certificate_refusal``."""
     return _SERVER_REFUSED in problem or _CLIENT_REFUSED in problem
-
-
-def add_certificate_advice(reason: str) -> str:
-    """Return ``reason``, followed by the option to check if it describes a refused certificate."""
-    if re.search(f"certificate verify failed|{_SERVER_REFUSED}", reason):
-        cause = Cause.SERVER_MISNAMED if "certificate is not valid for" in reason else Cause.SERVER_UNTRUSTED
-    elif re.search(r"alert (\w+ )?(certificate|unknown ca|access denied|decrypt error|handshake failure)", reason):
-        cause = Cause.CLIENT_UNTRUSTED
-    else:
-        return reason
-    return f"{reason} ({CERTIFICATE_ADVICE[cause]})"
