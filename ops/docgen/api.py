@@ -12,6 +12,9 @@ A page lists qualified names in a comment, and this script replaces the text fro
 A class includes the members, and a module the names, that no comment lists. A member that several classes share is
 described once, under the first of them. Async classes count as earlier than blocking ones, so the entry of a blocking
 class shows only its differences.
+
+Three kinds of names get no entry of their own. Exceptions form a list, event classes follow a naming rule, and the
+low-level names in ``LOW_LEVEL`` are only named, because their few users read the source.
 """
 
 import argparse
@@ -62,6 +65,27 @@ NOT_CONSTRUCTED: Final = re.compile(
     r".*\.Memory(Ensemble|Peer|Link|Listener)"
 )
 """Matches the classes whose constructors are not shown, because programs get their instances from other calls."""
+LOW_LEVEL: Final = re.compile(
+    r"""
+    trioquorum\.client\.(Observer | (blocking\.)?Client\.(call|go_on|unique_name))
+    | trioquorum\.config\.(
+        FOUR_LETTER_WORDS | PEER_ID_MAX | STANDALONE_CLIENT | PeerSpec | ServerConfig
+        | check_peers | quorum_config | read_text
+    )
+    | trioquorum\.invariants\.(broken|invariant)
+    | trioquorum\.peer\.run\.Surroundings
+    | trioquorum\.testing\.(
+        LinkStream | MemoryPeer | Network | Safety | MemoryEnsemble\.(addresses|tell|translate_frame|wait_down)
+    )
+    | trioquorum\.testing\.kazoo\.(KazooTestCase\.\w+ | KazooTestHarness\.log)
+    | trioquorum\.testing\.seeded\.Schedule\.(on_time_limit|shuffle)
+    | trioquorum_transports\.memory\.(
+        BACKLOG | Memory(Link|Listener|Transport) | MemoryNetwork\.(bind|dial|dial_again|left|sleep_with|unbind)
+    )
+    """,
+    re.VERBOSE,
+)
+"""Matches the public names and members that mainly serve as hooks for trioquorum's own tests, tools and recipes."""
 
 
 class PageWriter:
@@ -75,13 +99,22 @@ class PageWriter:
         return REGION.sub(self._render_region, self._page.read_text("utf-8"))
 
     def _render_region(self, region: re.Match[str]) -> str:
-        blocks = (block for name in region["names"].split() for block in self._describe(name))
+        listed = region["names"].split()
+        blocks = [block for name in listed for block in self._describe(name)]
+        if low_level := [name for entry in listed for name in _expand(entry) if LOW_LEVEL.fullmatch(name)]:
+            names = _spans(each for name in low_level for each in (name, *_other_names(name)))
+            blocks += ["### Low-level names", wrap(f"See the source for the docstrings of {names}.")]
         return "\n\n".join([region["start"], *filter(None, blocks), region["end"]])
 
     def _describe(self, name: str) -> Iterator[str]:
         value, (parent, _, short) = resolve_name(name), name.rpartition(".")
         if inspect.ismodule(value):
             yield from self._describe_module(name)
+            return
+        if LOW_LEVEL.fullmatch(name):
+            return
+        if _is_listed_exception(name):
+            yield self._describe_exception(name, value)
             return
         yield f"### {_heading(name)}"
         if inspect.isclass(value):
@@ -110,8 +143,13 @@ class PageWriter:
                 yield from self._describe(name)
         if events:
             yield "### Event classes"
-            rows = (f"| {_spans(map(_short, [it, *_other_names(it)]))} | `{_event_tag(it)}` |" for it in events)
-            yield "\n".join(["| class | [log event](../log-events.md) |", "|---|---|", *rows])
+            yield _describe_event_names(events)
+
+    def _describe_exception(self, name: str, kind: type) -> str:
+        """Return a list item. The page says that ``trioquorum.errors`` exports the client's exceptions too."""
+        notes = "" if _other_names(name) == [f"trioquorum.errors.{_short(name)}"] else _describe_other_names(name)
+        text = " ".join([*to_markdown(read_docstring(kind), self._link), notes])
+        return wrap(f"`{name}({', '.join(_class_arguments(name))})`: {text}", "- ")
 
     def _describe_function(self, function: Function) -> Iterator[str]:
         yield _code(_signature(function))
@@ -133,8 +171,10 @@ class PageWriter:
 
     def _describe_members(self, name: str) -> Iterator[str]:
         by_owner: dict[str, list[Member]] = {}
+        low_level = [each for each in _shown_members(name) if LOW_LEVEL.fullmatch(f"{name}.{each.name}")]
         for member in _shown_members(name):
-            by_owner.setdefault(_find_owner(name, member), []).append(member)
+            if member not in low_level:
+                by_owner.setdefault(_find_owner(name, member), []).append(member)
         own = by_owner.pop(name, [])
         for owner, members in by_owner.items():
             was_async = any(_members(owner)[each.name] != each for each in members)
@@ -145,6 +185,8 @@ class PageWriter:
             yield "\n".join(attributes).rstrip()
         if aliases := [f"`{each.name}` for `{each.target}`" for each in own if isinstance(each, Alias)]:
             yield wrap(f"Aliases: {', '.join(aliases)}.")
+        if low_level:
+            yield wrap(f"Low-level members, described in the source: {_spans(each.name for each in low_level)}.")
         if pages := sorted({page for entry, page in entries().items() if entry.startswith(f"{name}.")}):
             links = (f"[{page.read_text('utf-8').splitlines()[0].removeprefix('# ')}]({page.name})" for page in pages)
             yield f"More methods are described under {' and '.join(links)}."
@@ -163,17 +205,19 @@ class PageWriter:
 
     def _describe_attribute(self, attribute: Attribute) -> str:
         declaration = f"`{declare(attribute.name, attribute.annotation, attribute.value)}`"
-        summary, *details = list(to_markdown(attribute.doc, self._link)) or [""]
+        deprecation = re.search(r"^Deprecated: .*? instead\.", attribute.doc, re.MULTILINE)
+        summary, *details = list(to_markdown(deprecation[0] if deprecation else attribute.doc, self._link)) or [""]
         item = wrap(f"{declaration}: {summary}" if summary else declaration, "- ")
         return "\n\n".join([item, *(textwrap.indent(each, "  ") for each in details)]) + ("\n" if details else "")
 
     def _link(self, name: str) -> str:
         """Return a link to a qualified name or to one of trioquorum's exceptions. Other names become plain code."""
         target = next((each for each in _locations() if name in (each, _short(each))), None)
-        if target is None:
+        if target is None or LOW_LEVEL.fullmatch(target):
             return f"`{name}`"
         page = _locations()[target]
-        anchor = re.sub(r"[^\w ]", "", _heading(target).lower()).replace(" ", "-")
+        heading = _find_section(target) if _is_listed_exception(target) else _heading(target)
+        anchor = re.sub(r"[^\w ]", "", heading.lower()).replace(" ", "-")
         return f"[`{_label(target)}`]({'' if page == self._page else page.name}#{anchor})"
 
 
@@ -190,11 +234,29 @@ def entries() -> dict[str, Path]:
 @cache
 def _locations() -> dict[str, Path]:
     """Return the page of each class, function and constant, including those that a listed module contributes."""
-    return {
-        name: page
-        for entry, page in entries().items()
-        for name in (_unlisted_names(entry) if inspect.ismodule(resolve_name(entry)) else [entry])
-    }
+    return {name: page for entry, page in entries().items() for name in _expand(entry)}
+
+
+def _expand(entry: str) -> list[str]:
+    """Return the names that an entry of a page's comment stands for."""
+    return _unlisted_names(entry) if inspect.ismodule(resolve_name(entry)) else [entry]
+
+
+@cache
+def _find_section(name: str) -> str:
+    """Return the heading of the page's section that contains ``name``."""
+    return next(
+        section.partition("\n")[0]
+        for section in _locations()[name].read_text("utf-8").split("\n## ")
+        for region in REGION.finditer(section)
+        if any(name in _expand(entry) for entry in region["names"].split())
+    )
+
+
+def _is_listed_exception(name: str) -> bool:
+    """Return whether ``name`` is an exception of the page on exceptions, where it is a list item without a heading."""
+    kind = resolve_name(name)
+    return inspect.isclass(kind) and issubclass(kind, BaseException) and _locations()[name].stem == "errors"
 
 
 @cache
@@ -250,7 +312,7 @@ def _event_tag(name: str) -> str:
 def _classes() -> list[str]:
     """Return the described classes in the order of the pages, but the blocking ones last."""
     names = (name for name in _locations() if inspect.isclass(resolve_name(name)) and not _event_tag(name))
-    return sorted(names, key=lambda name: ".blocking." in name)
+    return sorted((name for name in names if not LOW_LEVEL.fullmatch(name)), key=lambda name: ".blocking." in name)
 
 
 def _classes_on_page(name: str) -> list[str]:
@@ -288,11 +350,18 @@ def _find_owner(name: str, member: Member) -> str:
         return name
     if counterpart := _async_counterpart(name):
         original = _members(counterpart).get(member.name)
-        if member == original or (isinstance(original, Function) and member == to_blocking(original)):
+        if member == original or (isinstance(original, Function) and _adds_nothing(member, original)):
             return counterpart
     if not member.doc:
         return name
     return next(each for each in _classes_on_page(name) if member in _shown_members(each))
+
+
+def _adds_nothing(member: Member, original: Function) -> bool:
+    """Return whether a blocking member has the signature of its async ``original``, and no paragraph of its own."""
+    paragraphs = original.doc.replace("async with", "with").split("\n\n") + original.doc.split("\n\n")
+    is_repeated = isinstance(member, Function) and set(member.doc.split("\n\n")) <= set(paragraphs)
+    return is_repeated and member == replace(to_blocking(original), doc=member.doc)
 
 
 def _class_arguments(name: str) -> Sequence[str]:
@@ -314,6 +383,20 @@ def _describe_other_names(name: str) -> str:
     aliases = [each for each in _other_names(name) if _short(each) != _short(name)]
     notes = (("Also exported by", modules), ("Older names, kept as aliases:", aliases))
     return wrap(" ".join(f"{label} {_spans(names)}." for label, names in notes if names))
+
+
+def _describe_event_names(events: list[str]) -> str:
+    """State the rule for the names of event classes, and list the names that do not follow it."""
+    irregular = (
+        f"`{_short(name)}` for `{_event_tag(event)}`"
+        for event in events
+        for name in (event, *_other_names(event))
+        if _short(name) != _event_tag(event).title().replace("_", "")
+    )
+    return wrap(
+        "Each [log event](../log-events.md) has a class with the same fields. The class is named like the event, as in "
+        f"`SessionCreated` for `session_created`. The exceptions are {', '.join(irregular)}."
+    )
 
 
 def _signature(function: Function) -> str:

@@ -162,10 +162,9 @@ def connect(
     first call, with CONNECTED, is delayed until the ``async with`` block is about to start, so a task that the callback
     starts can already use the client.
 
-    A server that has lost its quorum normally serves no clients, but the server setting ``read_only_enabled`` lets it
-    keep answering reads. ``read_only=True`` lets a client that starts during the outage use such a server, with a
-    temporary session that ends with the connection. A client that already has a session cannot read until the quorum
-    is back, because such a server cannot resume sessions. Use a cache to keep values through an outage.
+    With ``read_only=True``, a client that starts without a quorum gets a temporary session, which ends with the
+    connection. A client that already has a session must wait for a quorum, because a read-only server cannot resume
+    sessions. Use a cache to keep values through an outage.
 
     All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
     every request and response, so that a test can record them. By default, the client does not start a new session when
