@@ -56,7 +56,7 @@ def backup(
     config: Annotated[Path | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     hosts: Annotated[str | None, typer.Option(help="Same as --ensemble.", hidden=True)] = None,
     data_dir: Annotated[
-        Path | None, typer.Option(help="The data directory of a standalone server or of a stopped peer.")
+        Path | None, typer.Option(help="A server's data directory. A peer's must be up to date, and may be in use.")
     ] = None,
     log_dir: Annotated[Path | None, typer.Option(help="The transaction log directory, if separate.")] = None,
     link_token_file: Annotated[Path | None, typer.Option(help="ws, wss: a file with the peers' shared secret.")] = None,
