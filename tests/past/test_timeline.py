@@ -230,10 +230,11 @@ async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_pat
     [
         pytest.param(2, True, E1 + 2, True, id="received from a leader that was never established"),
         pytest.param(3, True, E1 + 2, True, id="the same, with its last transaction in the log"),
-        pytest.param(2, True, 0, True, id="the same, without an origin file"),
+        pytest.param(3, True, 0, True, id="the same, before the first commit"),
+        pytest.param(2, True, None, True, id="the same, without an origin file"),
         pytest.param(2, True, E1 + 3, False, id="received from an established leader"),
         pytest.param(3, False, E1 + 3, False, id="taken by the server"),
-        pytest.param(3, False, 0, False, id="taken by the server, without an origin file"),
+        pytest.param(3, False, None, False, id="taken by the server, without an origin file"),
     ],
 )
 @pytest.mark.parametrize("kind", ["tree", "changes"])
@@ -244,7 +245,8 @@ async def test_newest_snapshot_of_a_stopped_server_is_committed_only_with_proof(
     disk = MemoryDisk(directory({0: tree_of()}, zxids[:logged]))
     db = await load(disk)
     await (db.replace(stream(tree_of(*zxids)), E1 + 3) if is_received else db.take_snapshot())
-    if recorded:
+    if recorded is not None:
+        db.origin.tracked = True
         db.origin.note_committed(recorded)
         await db.origin.save()
     for name, data in disk.files.items():

@@ -166,12 +166,11 @@ class Timeline:
 
         A snapshot alone is no proof, because it may come from a leader that was never established.
         """
-        recorded = 0
         with suppress(StorageError):  # An unreadable ``origin`` file proves nothing.
-            recorded = (await Origin.load(Overlay(self._files.snapshot_dir), 0, 0)).committed
-        if not recorded:
-            return await self._last_logged_snapshot(epoch, inside)
-        return max((taken for taken in inside if taken <= recorded), default=epoch << 32)
+            origin = await Origin.load(Overlay(self._files.snapshot_dir), 0, 0)
+            if origin.committed or origin.tracked:  # A server records 0 until its ensemble's first commit.
+                return max((taken for taken in inside if taken <= origin.committed), default=epoch << 32)
+        return await self._last_logged_snapshot(epoch, inside)
 
     async def _last_logged_snapshot(self, epoch: int, inside: list[int]) -> int:
         """Return the last of the snapshots ``inside`` the epoch whose zxid is in the log, or the epoch's start."""
