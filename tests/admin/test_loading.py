@@ -16,10 +16,13 @@ from trioquorum.admin.settings import AdminLimits, AdminSettings
 from trioquorum.admin.subtrees import Subtrees
 from trioquorum.config import Settings
 from trioquorum.errors import ConnectFailed, TrioquorumError
+from trioquorum.events import Events
 from trioquorum.limits import Limits
 from trioquorum.past.history import HistoryQuery
 from trioquorum.past.history_worker import HistoryJob
 from trioquorum.peer.run import serve
+from trioquorum.storage.database import Database
+from trioquorum.storage.evidence import Trust
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.seeded import run
@@ -188,3 +191,37 @@ async def test_history_waits_for_the_current_acls(tmp_path, nursery, monkeypatch
     output += b"".join([chunk async for chunk in reader])
     *changes, trailer = (json.loads(line) for line in output.splitlines() if line)
     assert ({change["path"] for change in changes}, trailer["hidden"]) == ({"/n100000002"}, 1)
+
+
+async def open_history_port(tmp_path, nursery, db):
+    scene = Scene(tmp_path, nursery)
+    scene.admin.state.database = db
+    nursery.start_soon(scene.admin.histories.run)
+    await wait_all_tasks_blocked()
+    return scene
+
+
+each_query = pytest.mark.parametrize("query", ["history?path=/&below=1", "tree?path=/&at=0x100000002"])
+
+
+@each_query
+async def test_history_query_is_refused_while_the_tree_is_loaded(query, tmp_path, nursery, autojump_clock):
+    db = await load_with_secret()
+    scene = await open_history_port(tmp_path, nursery, db)
+    async with loading(db):
+        status, _, body = await scene.get(f"/commands/{query}")
+    assert (status, b"cannot check permissions" in body) == (503, True)
+
+
+@each_query
+@pytest.mark.realtime
+async def test_history_query_is_refused_by_a_damaged_replica(query, tmp_path, nursery):
+    """The files stay in place until a leader replaces them, but the tree is empty."""
+    files = directory({0: tree_of()}, [E1 + 1, E1 + 2], [E1 + 4])  # A transaction is missing.
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+    disk = MemoryDisk(files)
+    db = await Database.load(disk, disk, Limits(), Events(), slow_flush_ms=0, trust=Trust(repair=True))
+    scene = await open_history_port(tmp_path, nursery, db)
+    status, _, body = await scene.get(f"/commands/{query}")
+    assert (status, b"data files are damaged" in body) == (503, True)
