@@ -1,6 +1,6 @@
 """A history that does not fit on its disk shrinks gradually, and the server warns once."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -19,8 +19,9 @@ from trioquorum.limits import Limits
 from trioquorum.peer.upkeep import snapshot_scheduler
 from trioquorum.peer.upkeep.snapshot_scheduler import SnapshotScheduler
 from trioquorum.storage.log_writer import DiskSpaceMonitor
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.storage.memory_disk import FREE_BYTES, MemoryDisk
 from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.testing.sim_disk import SimDisk
 from trioquorum.wire.txn import decode_txn
 
 VALUE_BYTES = 10_000
@@ -165,6 +166,30 @@ async def test_disk_that_other_files_fill_completely_keeps_much_of_its_history(a
         assert events_of(ensemble, DiskIsFull)
         assert events_of(ensemble, HistoryShortened)
         assert ensemble.peers[1].disk.used_bytes() > 0.4 * stored
+
+
+async def test_quota_does_not_stop_the_server_again_after_a_few_writes(autojump_clock, monkeypatch):
+    """A user's quota does not show in the free space, so only a failed write reveals it."""
+
+    async def report_plenty(disk):
+        await trio.lowlevel.checkpoint()
+        return FREE_BYTES
+
+    monkeypatch.setattr(SimDisk, "free_bytes", report_plenty)
+    settings, limits = replace(free_space.SETTINGS, history_hours=48), Limits(snap_count=10)
+    quota_bytes, value = 600_000, bytes(5000)
+    async with free_space.ensemble_of_disks(peers=1, settings=settings, limits=limits) as (ensemble, disks):
+        await ensemble.wait_serving()
+        disks.leave(1, quota_bytes)
+        async with ensemble.client() as client:
+            await client.create("/state")
+            while not events_of(ensemble, DiskIsFull):
+                with suppress(RequestFailed):
+                    await client.set("/state", value)
+                await trio.sleep(0.5)
+        await trio.sleep(10)
+        await ensemble.wait_serving()
+        assert 0.4 * quota_bytes < ensemble.peers[1].disk.used_bytes() < 0.7 * quota_bytes
 
 
 async def test_history_that_fits_is_kept_and_a_later_shortage_is_reported_again(autojump_clock):

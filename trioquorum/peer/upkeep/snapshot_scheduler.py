@@ -251,6 +251,7 @@ async def purge_full_disk(
     """Purge old files after the disk ran full; all but the newest snapshot, if that allows the peer to restart.
 
     A history loses only as much as the restart needs, because the scheduler then frees the rest.
+    Under a quota it loses a third at once, because the scheduler cannot see that limit.
     """
     if _retains_history(config):
         await _shorten_for_restart(config, disks, space, events, now_ms)
@@ -267,11 +268,14 @@ async def _shorten_for_restart(
     """Delete the oldest history until the peer has the space to restart, or no history is left."""
     needed, has_shortened = space.restart_bytes, False
     await space.measure()
+    total = needed
+    if space.free_bytes >= needed:
+        # A quota may have caused the error. The scheduler cannot see one, so it would not free the rest.
+        total = max(needed, int((1 - HISTORY_SHARE) * await total_size(*disks)))
     while True:
-        # The total applies even if space seems free, because a quota may have caused the error.
-        excess = Excess(total_bytes=needed)
+        excess = Excess(total_bytes=total)
         if not space.shares_volume:
-            excess = Excess(needed - space.snapshot_free_bytes, needed - space.log_free_bytes, needed)
+            excess = Excess(needed - space.snapshot_free_bytes, needed - space.log_free_bytes, total)
         shortened = trio.Event()
         history = _build_retention(config, now_ms, excess, shortened.set)
         await purge(*disks, config.limits.snapshots_kept, events, history)
