@@ -22,7 +22,7 @@ from trioquorum.config.security import TlsSettings
 pytestmark = pytest.mark.realtime
 
 NAME = "ensemble.test"
-V4 = [f"192.0.2.{each}" for each in range(1, 11)]
+V4 = [f"192.0.2.{each}" for each in range(1, 31)]
 V6 = [f"2001:db8::{each}" for each in range(1, 4)]
 LONG_MS = 600_000
 
@@ -162,6 +162,28 @@ async def test_every_server_is_reached_over_the_second_family(network):
         assert network.tried[0] in V6
 
 
+@pytest.mark.slow
+async def test_short_attempts_reach_the_second_family_while_the_first_is_dropped(network):
+    dropped = [f"2001:db8::{each}" for each in range(1, 6)]
+    network.addresses, network.dropping = [*dropped, *V4[:5]], set(dropped)
+    async with connect_tcp(NAME, session_timeout_ms=5000, connect_timeout_ms=20_000) as client:
+        assert await client.exists("/")
+
+
+@pytest.mark.slow
+async def test_many_addresses_leave_time_for_a_slow_link(network, monkeypatch):
+    connect = anyio.connect_tcp
+
+    async def connect_slowly(address, port):
+        await anyio.sleep(0.5)
+        return await connect(address, port)
+
+    monkeypatch.setattr(anyio, "connect_tcp", connect_slowly)
+    network.addresses = V4
+    async with connect_tcp(NAME) as client:
+        assert await client.exists("/")
+
+
 async def test_server_with_unreachable_networks_is_reached_in_one_attempt(network, caplog):
     network.addresses, network.refusing, network.dropping = V4[:3], {V4[0]}, {V4[1]}
     for _ in range(3):
@@ -187,6 +209,7 @@ async def test_name_follows_the_member_list_with_all_its_addresses(network):
         dialer = client.shared_session.dialer
         use_members(client.shared_session, [dialer.remote])
         assert [each.host for each in dialer.dials] == ["127.0.0.1", NAME, NAME, NAME]
+        assert dialer._find_timeout_s() == 5  # The name counts once beside the member list.
 
 
 @pytest.mark.parametrize("hosts", [NAME, f"{NAME},{V4[9]}"])
