@@ -8,6 +8,7 @@ import pytest
 import trioquorum
 from tests.kit.certificates import Authority
 from tests.kit.launcher import free_ports, peer_table, wait_until
+from trioquorum.client import blocking
 from trioquorum.config import load_peers_toml
 
 pytestmark = [
@@ -47,16 +48,18 @@ def accepts(ip, port):
 @pytest.fixture
 def dns(monkeypatch):
     monkeypatch.setattr("trioquorum.peer.quorum_peer.NAME_CHECK_LOOKING_S", 0.01, raising=False)
+    monkeypatch.setattr("trioquorum.peer.quorum_peer.NAME_CHECK_SERVING_S", 0.01, raising=False)
     return Dns(monkeypatch)
 
 
-def create_server(folder, scheme="tcp", tables=""):
+def create_server(folder, scheme="tcp", tables="", **other_keys):
     """Return a server whose only other peer is down, and its election and client port."""
     quorum, election, client, *others = free_ports(5)
     own = {"quorum": f"{scheme}://own.test:{quorum}", "election": f"{scheme}://own.test:{election}"}
     other = {key: f"{scheme}://127.0.0.1:{port}" for key, port in zip(own, others, strict=True)}
     file = folder / "peers.toml"
-    file.write_text(tables + peer_table(1, **own, client=f"tcp://own.test:{client}") + peer_table(2, **other))
+    peers = peer_table(1, **own, client=f"tcp://own.test:{client}") + peer_table(2, **other, **other_keys)
+    file.write_text(tables + peers)
     return trioquorum.Server(load_peers_toml(file, 1, folder / "data")), election, client
 
 
@@ -88,5 +91,15 @@ def test_listeners_stay_if_the_name_cannot_be_bound(tmp_path, dns, caplog, addre
             if addresses:
                 wait_until("the cause is logged", lambda: f"now resolves to tcp://{addresses[-1]}" in caplog.text)
             assert caplog.text.count("now resolves to") == bool(addresses)
+        dns.addresses = [NEW]
+        wait_until("both ports have followed", lambda: accepts(NEW, election) and accepts(NEW, client))
+
+
+def test_server_with_a_leader_follows_only_a_name_that_has_moved(tmp_path, dns):
+    server, election, client = create_server(tmp_path, role="observer")
+    with server:
+        with blocking.Client(f"{OLD}:{client}", connect_timeout_ms=30_000):
+            dns.change(OLD, NEW)
+        assert (accepts(NEW, election), accepts(NEW, client)) == (False, False)
         dns.addresses = [NEW]
         wait_until("both ports have followed", lambda: accepts(NEW, election) and accepts(NEW, client))

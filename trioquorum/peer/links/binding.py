@@ -43,11 +43,11 @@ class PortBinding:
         self._bound[listener] = {Address(self._address.scheme, each.host, each.port) for each in places}
         return self._accept_scopes.setdefault(listener, trio.CancelScope())
 
-    async def refresh(self, nursery: trio.Nursery, *, release_old: bool = False) -> None:
+    async def refresh(self, nursery: trio.Nursery, *, release_old: bool = False, only_if_moved: bool = False) -> None:
         """Bind the port on each local address of the name that has no listener yet.
 
         With ``release_old``, success closes the listeners on addresses that the name no longer has. Established
-        connections stay open.
+        connections stay open. With ``only_if_moved``, nothing changes while the name still has a bound address.
 
         Raises:
             OSError: none of the name's addresses is local, or one of them is in use or not permitted.
@@ -56,6 +56,8 @@ class PortBinding:
             await self._add(self._address, nursery)
         elif self.follows_name:
             resolved = await self._resolve()
+            if only_if_moved and any(places & resolved for places in self._bound.values()):
+                return
             errors: list[OSError] = []
             for address in sorted(resolved.difference(*self._bound.values())):
                 try:
