@@ -8,9 +8,12 @@ from functools import partial
 import pytest
 import trio
 
+import trioquorum
+from tests.kit.launcher import free_ports, wait_until
 from trioquorum.errors import ConnectFailed
 from trioquorum.net import dialing
 from trioquorum.tools.monitor.admin_client import Credentials, get_json
+from trioquorum.tools.monitor.feed_reader import open_feed
 from trioquorum.transport import Address, Transports
 
 pytestmark = pytest.mark.realtime
@@ -145,6 +148,23 @@ async def test_admin_request_tries_and_names_every_address(names):
         nursery.cancel_scope.cancel()
     error = (await trio.to_thread.run_sync(get_json, url, "/", Credentials(), 20))["error"]
     assert all(each in error for each in names["a.test"])
+
+
+async def test_feed_failure_names_every_address(names, monkeypatch):
+    monkeypatch.setattr(dialing, "REFRESH_TIMEOUT_S", 20)
+    names["a.test"] = ["127.0.0.2", HERE]
+    monkeypatch.setattr("trioquorum.tools.monitor.feed_reader.CONNECT_TIMEOUT_S", 0)
+    with pytest.raises(ConnectFailed, match=r"tried 127.0.0.1, 127.0.0.2"):
+        async with open_feed("http://a.test:1"):
+            pass
+
+
+def test_cluster_status_names_every_address(names, tmp_path):
+    names["a.test"] = HANGING[1::-1]
+    members = [f"{HERE}:{free_ports(1)[0]}", "a.test:1"]
+    member, tried = trioquorum.cluster(members[0], members, tmp_path, secret="example"), "(tried 192.0.2.1, 192.0.2.2)"
+    with member:
+        wait_until("the status names both", lambda: tried in (member.status().waiting_for or ""))
 
 
 async def test_timeout_names_every_address(names):

@@ -114,8 +114,11 @@ def connect_host_blocking(host: str, port: int, timeout_s: float | None) -> sock
 
 
 def describe_tried(*hosts: str) -> str:
-    """Return the IP addresses of ``hosts`` as a suffix for the message of a timeout, if their names have several."""
-    addresses = [list_cached_addresses(host) or [host] for host in hosts]
+    """Return the IP addresses of ``hosts`` as a suffix for the message of a timeout, if their names have several.
+
+    Each host's addresses are sorted, so that the message stays the same while DNS rotates its answers.
+    """
+    addresses = [sorted(list_cached_addresses(host)) or [host] for host in hosts]
     return _describe([ip for each in addresses for ip in each]) if any(len(each) > 1 for each in addresses) else ""
 
 
