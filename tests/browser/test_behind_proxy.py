@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.skipif(NGINX is None, reason="there is no nginx"),
 ]
 
-DOCS = Path(__file__).parents[2] / "ops/docs/web-page.md"
+DOCS = Path(__file__).parents[2] / "ops/docs/admin-port.md"
 TOKEN = "let-me-in.0123456789"
 
 

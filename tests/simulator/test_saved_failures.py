@@ -91,5 +91,5 @@ def test_role_that_ends_without_need_is_reported(monkeypatch):
 
 
 def test_manual_lists_exactly_the_known_bugs():
-    page = (Path(__file__).parents[2] / "ops/docs/guarantees.md").read_text()
+    page = (Path(__file__).parents[2] / "ops/docs/limits.md").read_text()
     assert {name for name in PLANS if f"{name}.json" in page} == KNOWN_BUGS

@@ -4,6 +4,21 @@ A dead machine does not refuse a connection, and a holder's lease runs out while
 be simpler, but it wastes the progress of every attempt over a slow link, at an overloaded port, or behind a distant
 leader. So a late attempt stays open while the client probes the next servers, its *witnesses*. The attempt ends only if
 a witness answers, and its own server then fails to answer the same probe in a comparable time.
+
+The probes have these limits:
+
+- A healthy server that pauses for almost a second at a time, or is much further away than the next one, is taken for
+  dead. The client then tries the others first.
+- After two timeouts in a row, a server's third attempt gets its whole timeout, unless the client holds a lock and the
+  next server has a leader.
+- A dead server costs the whole timeout of an attempt if the client's event loop keeps lagging, because it then sends no
+  probes. The same holds if a proxy in front of a TLS port closes an empty connection itself, as nginx does without
+  ``proxy_half_close on``.
+- If a link is so congested that connecting needs almost its whole timeout, the probes' packets can make the attempt
+  time out.
+
+A deleted host costs an attempt at its last address, like a dead one: about a second, or a few if the next server is
+down too.
 """
 
 import math

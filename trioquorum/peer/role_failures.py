@@ -2,6 +2,9 @@
 
 Only a leader listens on its quorum port, so a blocked port shows only when a term fails (quorum-protocol §5.4). A
 crashed peer causes the same failures, so they are warnings, and never make a serving ensemble unhealthy.
+
+The winner logs ``term_failed``, and its voters ``leader_unreachable``, once until they serve. ``trioquorum status``
+shows both, and keeps the winner's warning, with its date, until that server leads or restarts.
 """
 
 from collections import Counter

@@ -15,6 +15,11 @@ A running server cannot afford to parse every snapshot again, so it compares the
 file. Only files without that zxid, which older versions of ZooKeeper wrote, are parsed.
 
 The oldest files are deleted first, so a crash leaves no gap.
+
+When the disk is nearly full, a server with ``purge_enabled`` frees space in three steps. First it deletes the files
+that only the ``history`` command needs, oldest first and as many as necessary, and then all but the newest snapshot.
+Finally it takes a new snapshot and deletes the whole log. It takes the last two steps only if they free enough space to
+accept writes again.
 """
 
 from collections.abc import Callable, Sequence

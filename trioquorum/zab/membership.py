@@ -5,11 +5,36 @@ every source: the files at startup, a vote, a leader's proposal and a learner's 
 
 ZooKeeper and trioquorum 0.1.0 also give a version to a list that was never reconfigured: the start of an epoch
 (ZOOKEEPER-1783). Such an *initial version* has the counter 0, which no transaction has, and it outranks nothing.
+It counts as version 0 in every file and packet.
 
 An operator *gives up* a reconfiguration by deleting the membership, or by a restore or a recovery. It lives on in the
 log and on former servers, and would outrank the file again. ``is_given_up`` recognizes it by its epoch.
 
 ``storage/epochs.py`` writes the results to the ``membership`` and ``membership.next`` files.
+
+After a deletion, or with an empty disk, the first epoch under the file is known only once the peer has served.
+
+A given-up list may still be in use, so ``peer/membership/members.py`` adopts it from these votes. A *later leader*
+leads an epoch that began after the file took over, and servers match if their quorum and election addresses do.
+
+- The list has all of the peer's servers, with the same quorums: from a later leader, or any member of the peer's list.
+- It has all of them, with other quorums: from a later leader, or a member that was restored too.
+- It has the peer, but not all of its servers: from a later leader that was restored too. If the peer's list has a
+  version, a restored member also counts.
+
+A sender does not count as restored if it has another cluster id, or if it has served since its restore but not since
+the peer's. It has then missed the latest restore.
+
+An initial version is still shown where ZooKeeper needs one: in ``/zookeeper/config``, in the name of the dynamic file,
+and in NEWLEADER to a learner that has one. That learner gets a higher one if the leader's list has other quorums than
+the old list, because it would otherwise keep counting by the old list alone.
+
+If the configuration files disagree after a restore, the list with the highest version prevails, even if it comes from a
+stale dynamic file. Until votes have spread it, a quorum of another list can elect a leader and accept writes. If both
+lists have had a leader by then, those servers may refuse to follow until they are resynced, which discards their
+writes. Two lists with separate quorums keep two leaders if reconfiguration is disabled, if both are static files, or if
+one side was started before the other was restored. Their voters log ``second_leader`` once votes have shown that for
+longer than syncLimit, because a deposed leader has stepped down by then.
 """
 
 from typing import NamedTuple

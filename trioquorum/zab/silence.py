@@ -16,6 +16,11 @@ notification. Leaving is always safe for the data. The hazards are needless elec
   been replaced anyway, so its silence does not count.
 - The old leader still answers its clients, which have no reason to look for the new one: votes carry the time for which
   that can last, and the winner adds it to the sessions that it inherits.
+
+Silence counts from the last heartbeat, so in an idle ensemble a shorter pause of the leader can cause an election. The
+probe follows after 1.25 heartbeat intervals, and the further wait is an eighth of syncLimit. Both last at least 1.25
+seconds. A pause that caused no election lengthens the wait for two minutes: after a pause of 2 seconds, for example,
+followers wait for about 4.
 """
 
 import math

@@ -42,7 +42,8 @@ TOOLS = (
 NOT_RUN = {
     ("ops/docs/production.md", "pip install"): "compiles for minutes; the test links its own environment instead",
     ("ops/docs/restart.md", "pip install"): "the same",
-    ("ops/docs/web-page.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
+    ("ops/docs/admin-port.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
+    ("ops/docs/admin-port.md", "--cacert ca.pem"): "templates with placeholders; tests/admin covers their routes",
     ("ops/docs/passwords.md", "kerberos_keytab"): "test_kerberos.py runs it",
     ("ops/docs/passwords.md", "create /billing"): "the same",
     ("ops/docs/credentials.md", "-revoke"): "tests/compatibility/interop/credentials runs it",
@@ -360,7 +361,7 @@ SETTING_UP = [
     ("ops/docs/production.md", set_up_production),
     ("ops/docs/terminal.md", use_terminal),
     ("ops/docs/monitoring.md", monitor),
-    ("ops/docs/web-page.md", use_admin_port),
+    ("ops/docs/admin-port.md", use_admin_port),
     ("ops/docs/undo.md", undo),
 ]
 SECURING = [("ops/docs/tls.md", turn_on_tls), ("ops/docs/passwords.md", require_password)]
