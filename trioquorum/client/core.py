@@ -349,6 +349,17 @@ class Core:
         path = event.path or ""
         return WatchFired(WatchEvent(kind, path), self._watches.trigger(kind, path), zxid)
 
+    def interrupt_login(self) -> list[Effect]:
+        """Handle a connection that the server has closed during the handshake, which may be how it rejects a login.
+
+        Raises:
+            LinkClosed: the login has failed on this connection, but may succeed on another.
+        """
+        if self._exchange is None or (reason := self.login.on_closed()) is None:
+            return []
+        self.end_reason = reason
+        return self.end_session(State.AUTH_FAILED)
+
     def connection_lost(self) -> list[Effect]:
         """Handle the loss of the connection: requests in flight fail with CONNECTIONLOSS and an unknown outcome."""
         self._output, self._output_sent = [], []

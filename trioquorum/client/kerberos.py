@@ -7,6 +7,8 @@ stop connecting, or it would keep its locks for ever without being able to use o
   so a client without a ticket never renews its session. The remaining steps do no I/O, and run in ``Core``.
 - One server may reject every ticket, because of its clock or its keytab. So a rejection fails only the attempt, but as
   many rejections in a row as there are servers end the client.
+- ZooKeeper 3.4 rejects a ticket by closing the connection without a reply, so that counts as a rejection too. A
+  server that restarts does the same, so it ends the client only after at least ``CLOSED_LOGINS_MIN`` failures in a row.
 
 The library blocks while the KDC hangs, and cannot be cancelled. It runs in at most one daemon thread per host, whose
 result a later attempt takes. A connected client also keeps a ticket for every server in the system's cache, so that a
@@ -30,6 +32,7 @@ from trioquorum.wire.sasl import NO_SECURITY_LAYER, SaslClient, SaslFailed
 
 FIRST_FETCH_S: Final = 1.0  # so that a short-lived client gets a ticket only for the server that it uses
 FETCH_INTERVAL_S_MAX: Final = 60.0
+CLOSED_LOGINS_MIN: Final = 3
 
 _REJECTION_ADVICE: Final = "check that its keytab is current and its clock is right; its log has the reason"
 
@@ -83,10 +86,18 @@ class KerberosLogin(Login):
 
     def on_rejected(self) -> str:
         """Raise ``AttemptFailed`` while another server may accept the login, and otherwise return the reason to end."""
+        return self._count_rejection("rejected the Kerberos ticket", self._server_count)
+
+    def on_closed(self) -> str:
+        """Count a login that the server has ended without a reply as a rejection, as ``on_rejected`` does."""
+        limit = max(self._server_count, CLOSED_LOGINS_MIN)
+        return self._count_rejection("closed the connection after it received the Kerberos ticket", limit)
+
+    def _count_rejection(self, reaction: str, limit: int) -> str:
         assert self._exchange is not None
         self._rejections += 1
-        reason = f"the server rejected the Kerberos ticket for {self._exchange.target}; {_REJECTION_ADVICE}"
-        if self._rejections < self._server_count:
+        reason = f"the server {reaction} for {self._exchange.target}; {_REJECTION_ADVICE}"
+        if self._rejections < limit:
             raise AttemptFailed(Cause.TICKET_REJECTED, reason)
         return reason if self._rejections == 1 else f"{self._rejections} logins in a row failed; in the last, {reason}"
 

@@ -34,7 +34,7 @@ class Login:
     """The login of one client, as its ``Dialer`` and ``Core`` use it. This base class does not log in at all.
 
     For each connection, the dialer calls ``prepare`` before it connects. ``Core`` calls ``begin`` once a server has
-    granted the session, and reports the outcome of that exchange to ``on_accepted`` or ``on_rejected``.
+    granted the session, and reports the outcome of that exchange to ``on_accepted``, ``on_rejected`` or ``on_closed``.
     """
 
     needs_host_names = False
@@ -59,6 +59,10 @@ class Login:
     def on_rejected(self) -> str:
         """Return the reason, possibly empty, with which the client ends; or raise ``AttemptFailed`` to try again."""
         return ""
+
+    def on_closed(self) -> str | None:
+        """Handle a connection that the server has closed during the exchange: like ``on_rejected``, or return None."""
+        return None
 
 
 NO_LOGIN: Final = Login()

@@ -12,6 +12,7 @@ from functools import partial
 
 import anyio
 import pytest
+from anyio.abc import ByteStream
 
 from tests.client.kit import BACKENDS
 from tests.compatibility.interop.kdc import CLIENT, LOCALHOST, REALM, call, needs_kdc
@@ -376,6 +377,56 @@ def test_client_never_continues_without_its_login(start_standalone, kind, name):
     server = start_standalone(kind, name, {"zookeeper.allowSaslFailedClients": "true"})
     with pytest.raises(AuthFailedError, match="rejected the Kerberos ticket for zookeeper/localhost"):
         open_client(f"localhost:{server.port}").start()
+
+
+class ClosedDuringLogin(ByteStream):
+    """A connection that gets a session, and then ends with ``error`` instead of the reply to the first token."""
+
+    def __init__(self, stream, error):
+        self._stream, self._error, self._frames_sent = stream, error, 0
+
+    async def send(self, item):
+        self._frames_sent += 1
+        await self._stream.send(item)
+
+    async def receive(self, max_bytes=65536):
+        if self._frames_sent > 1:
+            raise self._error
+        return await self._stream.receive(max_bytes)
+
+    async def send_eof(self):
+        await self._stream.send_eof()
+
+    async def aclose(self):
+        await self._stream.aclose()
+
+
+@pytest.mark.parametrize("error", [anyio.EndOfStream, anyio.BrokenResourceError])
+def test_connections_that_are_closed_during_the_login_do_not_keep_the_session_alive(servers, error):
+    """ZooKeeper 3.4 rejects a ticket by closing the connection. A restart does that too, but not repeatedly."""
+    closes_left, logins = 0, 0
+
+    async def dial():
+        nonlocal closes_left, logins
+        stream = await anyio.connect_tcp(HOST, servers.ports[1])
+        closes_left -= 1
+        logins += 1
+        return ClosedDuringLogin(stream, error) if closes_left >= 0 else stream
+
+    async def main():
+        nonlocal closes_left, logins
+        async with connect(dial, sasl=Kerberos(f"zookeeper/zk1.test@{REALM}"), **PATIENT) as client:
+            for _ in range(2):
+                closes_left = 2
+                await disconnect(client.shared_session)
+                assert await client.exists("/")
+            closes_left, logins = 6, 0
+            await disconnect(client.shared_session)
+            with pytest.raises(AuthFailedError, match=r"3 logins in a row failed.*closed the connection.*keytab"):
+                await client.exists("/")
+            assert logins == 3
+
+    anyio.run(main)
 
 
 @pytest.mark.parametrize("kind", KINDS)
