@@ -1,4 +1,20 @@
-"""Ensemble-wide settings: the ``[ensemble]`` table of ``peers.toml``."""
+"""Ensemble-wide settings: the ``[ensemble]`` table of ``peers.toml``.
+
+To add a setting:
+
+1. Declare the field in ``Settings``, or in ``Limits`` (``limits.py``) if it bounds a resource.
+   Its docstring becomes its description in the manual. A number must be at least 1, unless ``MAY_BE_ZERO`` or
+   ``MAY_BE_OFF`` in ``config/settings.py`` lists it.
+2. If ZooKeeper has the same setting, map its key in ``config/zookeeper/keys.py``. Otherwise ``zoo.cfg`` accepts it as
+   ``trioquorum.NAME``.
+3. If the code in ``pipeline/`` needs the value, add it to ``ServiceOptions`` (``pipeline/options.py``), and pass it
+   where ``peer/`` creates those options.
+4. Let the simulator vary it in ``simulator/tuning.py``, or give the reason why it cannot in ``NOT_DRAWN``
+   (``tests/simulator/test_tuning.py``).
+5. List a field of ``Settings`` in ``tests/protections/test_client_addresses.py``: in ``PROTECTIONS`` if it protects a
+   client address, and otherwise in ``OTHER_SETTINGS``.
+6. Run ``ops/generate``, and then ``ops/check --fast``, which reports the tables that still lack an entry.
+"""
 
 from enum import IntEnum
 from typing import Final, Literal

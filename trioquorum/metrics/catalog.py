@@ -1,4 +1,14 @@
-"""The name, type and description of every metric, for ``mntr``, ``/metrics`` and the manual's reference page."""
+"""The name, type and description of every metric, for ``mntr``, ``/metrics`` and the manual's reference page.
+
+To add a metric or a log event:
+
+1. Declare a metric here, where the comments say where to report its value. Declare a log event in
+   ``events.py``; its docstring becomes its description in the manual.
+2. If an event updates the metric, handle the event in ``metrics/collector.py``, and add a case to
+   ``tests/admin/test_metric_catalog.py``.
+3. Run ``ops/generate`` to update the reference pages and the recorded interface. Then run ``ops/check --fast``, which
+   reports the tables that still lack an entry.
+"""
 
 from typing import Final, NamedTuple
 

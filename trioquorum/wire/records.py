@@ -1,4 +1,16 @@
-"""ZooKeeper's jute records and constants for the client protocol (client-protocol §3–§7)."""
+"""ZooKeeper's jute records and constants for the client protocol (client-protocol §3–§7).
+
+To add an operation:
+
+1. Define it here, and name it in ``server/op_names.py``.
+2. Handle a read in ``pipeline/reads.py`` and ``tree/reads.py``. If its reply can be large, add it to
+   ``pipeline/slices.py``, ``_LARGE_REPLY_OPS`` and ``_CHILDREN_READS``, or it stalls other clients and escapes
+   back-pressure.
+3. For a write, extend ``WRITES``, ``wire/txn_records.py``, ``tree/prep.py``, ``tree/apply.py``,
+   ``tree/digest_ahead.py``, ``reply_body``, ``pipeline/audit.py`` and ``past/replay.py``.
+4. Add it to both clients, and to the simulator's workloads, model and checkers. The clients need a fallback, because a
+   server closes the connection on an unknown opcode.
+"""
 
 from enum import IntEnum, IntFlag
 from typing import Final
