@@ -162,9 +162,9 @@ def connect(
     first call, with CONNECTED, is delayed until the ``async with`` block is about to start, so a task that the callback
     starts can already use the client.
 
-    With ``read_only=True``, a client that starts without a quorum gets a temporary session, which ends with the
-    connection. A client that already has a session must wait for a quorum, because a read-only server cannot resume
-    sessions. Use a cache to keep values through an outage.
+    With ``read_only=True``, a client that starts during an outage can use a server with ``read_only_enabled``. Its
+    session there is temporary, and ends with the connection. A client that already has a session must wait for a
+    quorum, because a read-only server cannot resume sessions.
 
     All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
     every request and response, so that a test can record them. By default, the client does not start a new session when
@@ -233,12 +233,12 @@ def connect_tcp(
             chroot, all paths are relative to that znode. With ``dns-srv://name/chroot``, the servers are the SRV
             records of ``name``, which are looked up again if no server accepts the client.
         session_timeout_ms: How long the servers keep the session, with its locks, after the last heartbeat.
-        request_timeout_ms: A call's wait for a connection, and again for its reply; by default the session timeout.
+        request_timeout_ms: How long a call waits for a connection, and then again for its reply. The default is the
+            session timeout.
         on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
             that this function or a watcher raises are logged.
-        read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads
-            without a quorum. Such a server may return stale data, and refuses writes with the code NOTREADONLY. A
-            client that already has a session cannot use it, and waits for a quorum.
+        read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads.
+            Such a server may return stale data, refuses writes with NOTREADONLY, and accepts only new sessions.
         sasl: ``Kerberos()``, or a user name and password for DIGEST-MD5. A rejected login raises ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
         renew: True always starts a new session when the session expires, and False never does. See above for None.

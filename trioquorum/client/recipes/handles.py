@@ -48,9 +48,9 @@ class LockHandle:
     """A held lock, semaphore lease, leadership or queue entry: its ``path``, its ``fencing_token``, and its state.
 
     ``fencing_token`` is higher than the token of every earlier holder. Send it with each write to the resource that the
-    lock protects, and let the resource reject a token lower than the highest that it has seen. Nothing else stops a
-    holder that was paused and has not yet noticed that it lost the lock. Tokens need 63 bits, so do not store them as
-    floating-point numbers.
+    lock protects, and let the resource reject a token lower than the highest that it has seen. That stops a holder that
+    was paused and has not yet noticed that it lost the lock. Tokens need 63 bits, so do not store them as
+    floating-point numbers. To protect a write to a znode, use ``Transaction.check_lock`` instead.
     """
 
     path: str
@@ -90,7 +90,7 @@ class LockHandle:
 
         If the servers are Java ZooKeeper, the client verifies its session with an empty write, eight times per session
         timeout. ``lost`` becomes true when no such write has succeeded for 55 to 70 % of the timeout. The manual's page
-        on guarantees lists the limits with those servers.
+        "Limits and known issues" lists the limits with those servers.
         """
         return bool(self._loss_reason(Hold.report_loss))
 
