@@ -11,12 +11,13 @@ import subprocess
 import sys
 import time
 import tomllib
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 import trustme
 import yaml
+from kazoo.client import KazooClient
 
 from ops.docgen import chart
 from tests.compatibility.interop.containers.chart import PASSWORD, PASSWORD_MARK, Credentials
@@ -293,32 +294,91 @@ def running_server(directory, values, replacements, pod_number=0):
             os.killpg(server.pid, signal.SIGTERM)
 
 
+class LocalPods(ExitStack):
+    """Runs the scripts of up to five pods on loopback, each with a volume that outlasts it."""
+
+    def __init__(self, directory):
+        super().__init__()
+        numbers = free_ports(15)
+        self._ports = [numbers[start::5] for start in range(5)]
+        self._directory = directory
+        self._running = {}
+
+    def start(self, number, replicas):
+        """Start or replace a pod of a release with that many replicas, and return the path of its log."""
+        self.stop(number)
+        addresses = {
+            f"zookeeper-{pod}.zookeeper-peers:2888:3888;2181": "127.0.0.1:{}:{};{}".format(*ports)
+            for pod, ports in enumerate(self._ports)
+        }
+        self._running[number] = stack = self.enter_context(ExitStack())
+        values = {"replicas": replicas}
+        return stack.enter_context(running_server(self._directory / str(number), values, addresses, number))
+
+    def stop(self, *numbers):
+        for number in numbers:
+            self._running.pop(number, ExitStack()).close()
+
+    @contextmanager
+    def connect(self, number):
+        """Wait until a pod serves, and yield a client of it."""
+        client = KazooClient(f"127.0.0.1:{self._ports[number][2]}", connection_retry={"max_tries": -1, "backoff": 1})
+        client.start(timeout=100)
+        try:
+            yield client
+        finally:
+            client.stop()
+            client.close()
+
+    def write(self, number, name):
+        with self.connect(number) as client:
+            client.retry(client.ensure_path, f"/test/{name}")
+
+    def read(self, number):
+        with self.connect(number) as client:
+            client.retry(client.sync, "/")
+            return set(client.retry(client.get_children, "/test"))
+
+
 @needs_helm
 @pytest.mark.realtime
 @pytest.mark.timeout(240)
 def test_added_majority_waits_for_the_server_with_the_data(tmp_path):
     """A rollback or `helm template` can grow one server to three without the chart's checks."""
-    numbers = free_ports(9)
-    ports = [numbers[start::3] for start in range(3)]
-    addresses = {
-        f"zookeeper-{number}.zookeeper-peers:2888:3888;2181": "127.0.0.1:{}:{};{}".format(*ports[number])
-        for number in range(3)
-    }
-
-    def start(number, replicas=3):
-        return running_server(tmp_path / str(number), {"replicas": replicas}, addresses, number)
-
-    def run_command(number, *words):
-        command = [sys.executable, "-m", "trioquorum", *words, "--wait=100", f"--ensemble=127.0.0.1:{ports[number][2]}"]
-        return subprocess.check_output(command, text=True)
-
-    with start(0, replicas=1):
-        run_command(0, "create", "/kept", "data")
-    with start(1) as second, start(2) as third:
-        wait_for("a link between the new servers", lambda: all("link_up" in log.read_text() for log in (second, third)))
+    with LocalPods(tmp_path) as pods:
+        pods.start(0, replicas=1)
+        pods.write(0, "kept")
+        pods.stop(0)
+        logs = [pods.start(number, replicas=3) for number in (1, 2)]
+        wait_for("a link between the new servers", lambda: all("link_up" in log.read_text() for log in logs))
         time.sleep(2)  # An election takes a fraction of this.
-        with start(0):
-            assert [run_command(number, "get", "/kept").strip() for number in range(3)] == ["data"] * 3
+        pods.start(0, replicas=3)
+        assert [pods.read(number) for number in range(3)] == [{"kept"}] * 3
+
+
+@needs_helm
+@pytest.mark.nightly
+@pytest.mark.realtime
+@pytest.mark.timeout(280)
+def test_servers_rejoin_with_the_volumes_that_a_shrink_left_behind(tmp_path):
+    written = set()
+
+    def update(numbers, replicas):
+        """Replace pods in the StatefulSet's order, and write through each."""
+        for number in numbers:
+            pods.start(number, replicas)
+            pods.write(number, name := f"{replicas}-{number}")
+            written.add(name)
+
+    with LocalPods(tmp_path) as pods:
+        for number in range(5):
+            pods.start(number, replicas=5)
+        pods.write(0, "first")
+        update((4, 3, 2, 1, 0), replicas=3)
+        pods.stop(3, 4)
+        pods.write(0, "after-shrink")
+        update((4, 3, 2, 1, 0), replicas=5)
+        assert [pods.read(number) for number in range(5)] == [written | {"first", "after-shrink"}] * 5
 
 
 def convert_secrets(directory, files):

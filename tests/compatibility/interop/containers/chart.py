@@ -197,7 +197,7 @@ def secure(release):
             _require_protections(release, credentials)
             _renew(release, credentials)
             verify("renew all certificates")
-            leader = re.search(r"(?m)^(\d) .* leader ", release.run("helm test zookeeper --logs"))[1]
+            leader = re.search(r"(?m)^(\d) .* leader ", release.test(3))[1]
             release.run(f"leader=zookeeper-{int(leader) - 1}\n{read_script('handover')}")
             verify("handover with the new certificates")
             before_backup = set(wait_for("the znodes", lambda: read_children(workload, PARENT)))

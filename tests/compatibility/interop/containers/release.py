@@ -14,6 +14,9 @@ CHART = "ops/container/chart"
 WRITE_INTERVAL_S = 0.25
 """Several releases share the machine."""
 
+TEST_TRIES = 3
+"""``helm test`` also fails while servers stall, as they do on a busy machine."""
+
 
 class Release:
     """Runs Helm and kubectl for one release, from the directory ``cwd``, which has the repository's ``ops``.
@@ -53,11 +56,19 @@ class Release:
         self.report(f"{values} is refused: {reason}")
 
     def test(self, servers):
-        """Require ``helm test`` to pass, and to show one leader among that many servers."""
-        output = self.run(f"helm test {self.name} --logs")
+        """Require ``helm test`` to pass, and to show one leader among that many servers. Return its output."""
+        script = f"""
+            for _ in $(seq {TEST_TRIES}); do
+                if output=$(helm test {self.name} --logs); then status=0; break; else status=1; fi
+            done
+            echo "$output"
+            exit $status
+        """
+        output = self.run(script)
         roles = output.count(" leader "), output.count(" follower ")
         require(roles == (1, servers - 1), f"the ensemble does not have {servers} servers: {output}")
         self.report(f"helm test passes with {servers} servers")
+        return output
 
     def read_pods(self):
         return self.cluster.get("pods", self.scope, f"--selector=app={self.name}")["items"]
