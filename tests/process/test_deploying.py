@@ -141,6 +141,19 @@ def test_entrypoint_interprets_no_escapes(tmp_path, escape):
 
 
 @pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("ZOO_CFG_EXTRA", ["superUser=a", "4lw.commands.whitelist=*", "sessionRequireClientSASLAuth=true"]),
+        ("ZOO_SERVERS", ["server.1=zoo1:2888:3888;2181", "server.2=zoo2:2888:3888;2181"]),
+    ],
+)
+def test_entrypoint_splits_settings_at_an_escaped_newline(tmp_path, name, settings):
+    (tmp_path / "data/version-2").mkdir(parents=True)
+    run_entrypoint_without_server(tmp_path, **{name: r"\n".join(settings)})
+    assert (tmp_path / "data/zoo.cfg").read_text().splitlines()[-len(settings) :] == settings
+
+
+@pytest.mark.parametrize(
     ("arguments", "variables", "myid", "added"),
     [
         ("--peers p", {"ZOO_MY_ID": 2, "JVMFLAGS": "-Xmx1g"}, None, "--id 2 --data-dir DATA"),
