@@ -6,6 +6,7 @@ The stage ``helm`` of ``tests.compatibility.interop.containers`` runs it on Kube
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -52,8 +53,8 @@ def needs_helm(test):
     return pytest.mark.long(pytest.mark.skipif(chart.HELM is None, reason="needs Helm; .ci/install installs it")(test))
 
 
-def run_helm(*arguments, values):
-    command = [chart.HELM, *arguments, chart.CHART, "--values=-"]
+def run_helm(*arguments, values, directory=chart.CHART):
+    command = [chart.HELM, *arguments, directory, "--values=-"]
     return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
 
 
@@ -155,6 +156,50 @@ def test_wrong_values_are_refused(values, complaint):
     assert done.returncode != 0
     assert complaint in done.stderr
     assert PASSWORD_MARK not in done.stderr
+
+
+@needs_helm
+@pytest.mark.parametrize("release", ["zookeeper-0", "zookeeper-8", "a-zookeeper-peers"])
+def test_name_of_another_releases_service_is_refused(release):
+    assert "another release's Service" in run_helm("template", release, values={}).stderr
+
+
+def render_upgrade(directory, before, after):
+    """Render the values ``after`` in a copy of the chart whose ``lookup`` finds the ready servers of ``before``."""
+    live = find(render(before), "StatefulSet")
+    live["metadata"]["generation"] = 1
+    live["status"] = dict.fromkeys(("updatedReplicas", "readyReplicas"), live["spec"]["replicas"])
+    live["status"]["observedGeneration"] = 1
+    shutil.copytree(chart.CHART, directory, dirs_exist_ok=True)
+    (directory / "live.json").write_text(json.dumps(live))
+    checks = directory / "templates/_checks.tpl"
+    checks.write_text(re.sub(r"lookup \".* }}", '.Files.Get "live.json" | fromJson }}', checks.read_text()))
+    return run_helm("template", "zookeeper", values=after, directory=directory)
+
+
+SHRINKING = {"shrinking": True}
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("before", "after", "complaint"),
+    [
+        ({}, {"replicas": 5, "image": {"tag": "new"}}, ""),
+        ({"replicas": 5}, SHRINKING | {"image": {"tag": "new"}}, ""),
+        (SHRINKING, SHRINKING | {"image": {"tag": "new"}}, ""),
+        (SHRINKING | SECURED, SECURED, ""),
+        (SHRINKING, {"replicas": 5}, ""),
+        ({"replicas": 5}, {}, "the removed servers must run"),
+        (SHRINKING, {"image": {"tag": "new"}}, "shrinking=false alone"),
+        (SHRINKING | {"settings": {"tickTime": 1000}}, {}, "shrinking=false alone"),
+        ({}, SHRINKING, "would start two servers"),
+        (SHRINKING, SHRINKING | {"replicas": 5}, "would start two servers"),
+    ],
+)
+def test_upgrade_is_checked_against_the_running_servers(tmp_path, before, after, complaint):
+    done = render_upgrade(tmp_path, before, after)
+    assert (done.returncode != 0) == bool(complaint), done.stderr
+    assert complaint in done.stderr
 
 
 @needs_helm
@@ -381,6 +426,27 @@ def test_servers_rejoin_with_the_volumes_that_a_shrink_left_behind(tmp_path):
         assert [pods.read(number) for number in range(5)] == [written | {"first", "after-shrink"}] * 5
 
 
+@needs_helm
+@pytest.mark.nightly
+@pytest.mark.realtime
+@pytest.mark.timeout(280)
+def test_shrink_in_one_step_keeps_a_write_that_only_one_remaining_server_has(tmp_path):
+    """A rollback stops two of five servers at once, and replaces the third, without the chart's checks."""
+    with LocalPods(tmp_path) as pods:
+        for number in range(5):
+            pods.start(number, replicas=5)
+        pods.write(4, "first")
+        assert [pods.read(number) for number in range(5)] == [{"first"}] * 5
+        pods.stop(0, 1)
+        pods.write(4, "last")
+        pods.stop(2, 3, 4)
+        for number in (0, 1):
+            pods.start(number, replicas=5)
+        for number in (2, 1, 0):
+            pods.start(number, replicas=3)
+            assert pods.read(number) == {"first", "last"}
+
+
 def convert_secrets(directory, files):
     """Run the server's script up to the entry point, with ``files`` as the keys of the Secrets."""
     for name, text in files.items():
@@ -409,6 +475,7 @@ def test_passwords_reach_the_server_unchanged(tmp_path):
     [
         *(({"passwords/bob": PASSWORD + end}, "the password of bob") for end in ("\nmore", "\r\n", "${x}")),
         ({"passwords/bob": ""}, "the password of bob"),
+        ({"passwords/username": "bob", "passwords/password": PASSWORD}, "name each key after its user"),
         ({"passwords/..data": ""}, "passwords.secret is empty"),
         (dict.fromkeys(("client-tls/ca.crt", "peer-tls/ca.crt"), trustme.CA().cert_pem.bytes().decode()), "same CA"),
     ],

@@ -25,6 +25,8 @@ write_jaas_file() (
             refuse "passwords.secret: the password of $name must be one line without \${; choose another"
         fi
         case $name in
+        # In a basic-auth Secret, this key would become a user whose password is the real user's name.
+        username) refuse "passwords.secret has the key username; name each key after its user instead" ;;
         *.second) option=trioquorum_second_${name%.second} ;;
         *) option=user_$name ;;
         esac

@@ -4,6 +4,9 @@
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" $name) }}
   {{- fail (printf "the name %s must begin with a letter, and have at most 45 characters and no dot; choose another release name" $name) }}
 {{- end }}
+{{- if regexMatch "-([0-8]|peers)$" $name }}
+  {{- fail (printf "the name %s could be that of another release's Service, whose clients would then reach this ensemble; choose another release name" $name) }}
+{{- end }}
 {{- if and .Values.peerTls.secret (eq .Values.peerTls.secret .Values.clientTls.secret) }}
   {{- fail "clientTls.secret and peerTls.secret are the same, so any certificate from its CA could copy all znodes; give the peers a CA of their own" }}
 {{- end }}
@@ -37,6 +40,11 @@
 {{- end }}
 {{- end }}
 
+{{/* A hash of the values that the second upgrade of a shrink must keep. */}}
+{{- define "trioquorum.valuesHash" -}}
+{{ omit .Values "shrinking" | toJson | sha256sum }}
+{{- end }}
+
 {{/*
 Refuses changes that would interrupt the running ensemble. `helm rollback` and `helm template` do not consult the
 cluster, so the safety of the data does not depend on these checks; see files/start.sh.
@@ -62,6 +70,12 @@ cluster, so the safety of the data does not depend on these checks; see files/st
     {{- fail (printf "%s in one upgrade, because the old and the new servers both need a quorum; add or remove two servers at a time" $change) }}
   {{- else if and (lt $new $old) (lt $newPods $oldPods) }}
     {{- fail (printf "%s in one upgrade, because the removed servers must run until the others have the new list; upgrade with shrinking=true, and then with shrinking=false" $change) }}
+  {{- else if and $.Values.shrinking (gt $oldPods 0) (gt $newPods $oldPods) }}
+    {{- fail "shrinking=true would start two servers that are not members; set it only in the upgrade that lowers replicas" }}
+  {{- end }}
+  {{- $oldHash := dig "metadata" "annotations" "checksum/values" "" $live }}
+  {{- if and $oldHash (lt $newPods $oldPods) (ne $oldHash (include "trioquorum.valuesHash" $)) }}
+    {{- fail "other values cannot change while the removed servers stop, because a restart at that moment can cost the quorum; upgrade with shrinking=false alone first" }}
   {{- end }}
   {{- if and (gt $old 1) (or (gt (sub $newStep $oldStep) 1) (gt (sub $oldStep $newStep) 1)) }}
     {{- fail "peerTls cannot change in one upgrade, because servers with and without TLS refuse each other; upgrade with peerTls.mode accept, prefer and require in turn, or in reverse to turn TLS off" }}

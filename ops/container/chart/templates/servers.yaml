@@ -17,6 +17,9 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "trioquorum.labels" . | nindent 4 }}
+  {{- if .Values.shrinking }}
+  annotations: {checksum/values: {{ include "trioquorum.valuesHash" . | quote }}}
+  {{- end }}
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ include "trioquorum.podCount" . }}
