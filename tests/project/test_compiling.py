@@ -116,7 +116,12 @@ def test_hot_imports_are_bound_to_constants_except_as_types(compiling: ModuleTyp
 def test_compiler_reads_only_imported_modules(compiling: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     read = compiling.imported_by(["trioquorum/metrics/collector.py"])
-    assert read == ["trioquorum/events.py", "trioquorum/metrics/catalog.py", "trioquorum/metrics/refusals.py"]
+    assert read == [
+        "trioquorum/events.py",
+        "trioquorum/metrics/backups.py",
+        "trioquorum/metrics/catalog.py",
+        "trioquorum/metrics/refusals.py",
+    ]
 
 
 # ----------------------------------------------------------------------------------------------------------------------
