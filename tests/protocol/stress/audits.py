@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from tests.protocol.recovery.disks import directory_with
 from tests.protocol.recovery.kit import NOW_MS
-from tests.protocol.stress.reference import is_exact, paths_in
+from tests.protocol.stress.reference import content, is_exact, paths_in
 from tests.storage.kit import forget_base, load
 from trioquorum.config import Settings
 from trioquorum.errors import ConfigError, StorageError, TruncationRefused
+from trioquorum.events import Events
 from trioquorum.limits import Limits
 from trioquorum.offline import logs
 from trioquorum.past.history import HistoryQuery, answer
@@ -20,7 +21,7 @@ from trioquorum.peer.learner_master.sync import disk_records, plan_history
 from trioquorum.storage.layout import find_layout
 from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, load_newest, sorted_by_zxid
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.paths import SPECIAL
 from trioquorum.wire.txn import payload_head
@@ -108,17 +109,33 @@ class ServerAudit:
         """Return each target of a TRUNC that keeps all commits, and two earlier starts of epochs.
 
         No leader orders a truncation of commits. But a log cannot tell which transactions are committed, and a gap
-        before the start of an epoch is the hardest one to notice. A start that has a snapshot is left out, because
-        that snapshot may contain later commits.
+        before the start of an epoch is the hardest one to notice.
         """
         earlier = self._reference.chain(self._last_zxid)[:-1]
         legal = [zxid for zxid in earlier if zxid >= self._last_commit and zxid_counter(self._last_zxid)]
-        exempt = {*legal, *(zxid for zxid, _ in sorted_by_zxid(self._files, SNAPSHOT))}
-        starts = [zxid for zxid in earlier if not zxid_counter(zxid) and zxid not in exempt]
+        starts = [zxid for zxid in earlier if not zxid_counter(zxid) and zxid not in legal]
         return legal + self._rng.sample(starts, min(len(starts), 2))
+
+    async def _hides_later_commit(self, files, target):
+        """Return True if the snapshot for a TRUNC to ``target`` has a later commit, and no digest that shows it.
+
+        This is the limit in the docstring of ``Database.truncate``. It applies only to a truncation of commits.
+        """
+        if target >= self._last_commit:
+            return False
+        loaded = await load_newest(MemoryDisk(files), Events(), zxid_max=target)
+        history, state = [0, *self._reference.chain(target)], self._reference.state
+        if loaded is None or loaded.digest is not None or loaded.zxid not in history:
+            return False
+        start = state(loaded.zxid)
+        replayed = {each for zxid in history if zxid > loaded.zxid for each in state(zxid) ^ start}
+        return bool((content(loaded.tree) ^ start) - replayed)
 
     async def _truncate(self, reader, files, *, knows_base=True):
         for target in self._choose_targets():
+            if await self._hides_later_commit(files, target):
+                self._counts["skipped truncations of commits"] += 1
+                continue
             db, zxid = await _load(disk := MemoryDisk(files)), target
             try:
                 await (db if knows_base else forget_base(db)).truncate(target)
