@@ -127,7 +127,10 @@ class Reader:
 
 
 def spawn(function: Callable[..., Awaitable[None]], *args: object, name: str) -> None:
-    """Start a system task owned by a link or listener. It must raise nothing but ``Cancelled``."""
+    """Start a system task owned by a link or listener. It must raise nothing but ``Cancelled``.
+
+    The transport interface passes no nursery. The task ends when the peer closes its link or listener.
+    """
     context = contextvars.copy_context()
     trio.lowlevel.spawn_system_task(function, *args, name=name, context=context)  # noqa: TID251
 

@@ -5,6 +5,9 @@ be simpler, but it wastes the progress of every attempt over a slow link, at an 
 leader. So a late attempt stays open while the client probes the next servers, its *witnesses*. The attempt ends only if
 a witness answers, and its own server then fails to answer the same probe in a comparable time.
 
+The client spends at most a second on a dead address, provided that the next server answers the probe within 0.1
+seconds.
+
 The probes have these limits:
 
 - A healthy server that pauses for almost a second at a time, or is much further away than the next one, is taken for

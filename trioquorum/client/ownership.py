@@ -14,6 +14,18 @@
 ``record.py`` implements the first sentence, ``recipes/worker_threads.py`` the last, and ``recipes/claims.py`` applies
 the others to the locks of both clients. ``tests/client/ownership_model.py`` checks all five. ``loss.py`` has the
 rules for a lock that is lost before its claim ends.
+
+These classes take part, each with its owner and lifetime:
+
+- ``Lease`` (``lease.py``): the session's earliest expiry. The client owns it until it is closed.
+- ``Hold`` (``loss.py``): the state of one znode. The lease owns it until it is released.
+- ``LockHandle`` (``recipes/handles.py``): the program's view of a hold. The program owns it.
+- ``Claim``: one attempt to acquire. The lock owns it until it fails or is released.
+- ``Tenure`` (``recipes/claims.py``): a held claim's znodes. The lock owns it until it is released.
+- ``Party`` (``runtime/parties.py``): the acquiring task or thread. Its claim owns it.
+- ``Scope`` (``record.py``): the code under a hold. A context and its copies own it.
+- ``Block`` (``blocking/blocks.py``): a thread's ``with`` block. The client owns it until the block exits.
+- ``Activity`` (``blocking/interrupts.py``): a block's entry and exit. The caller owns it until the block exits.
 """
 
 from __future__ import annotations

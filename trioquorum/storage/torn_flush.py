@@ -6,8 +6,8 @@ zeros, and cutting there would drop acknowledged writes. The log format does not
 
 So the log is cut only if no other file refers to a transaction after the hole, and one of these holds:
 
-- The hole begins between two records, in the middle of a sector. That sector still has its content from before the
-  flush, whereas a lost sector is zero from its first byte.
+- The hole begins between two records, inside a 512-byte sector, and fills at least its last 12 bytes. That sector still
+  has its content from before the flush, whereas a lost sector is zero from its first byte.
 - The ``complete`` file says that the log was written with ``force_sync`` off, so its end was never flushed.
 
 Any other hole counts as damage. If a power failure can explain it, the remedy is ``log truncate``, because a restore

@@ -14,8 +14,10 @@ log and on former servers, and would outrank the file again. ``is_given_up`` rec
 
 After a deletion, or with an empty disk, the first epoch under the file is known only once the peer has served.
 
-A given-up list may still be in use, so ``peer/membership/members.py`` adopts it from these votes. A *later leader*
-leads an epoch that began after the file took over, and servers match if their quorum and election addresses do.
+A given-up list may still be in use, because a dynamic file survives a restore and a resynced server keeps its
+membership. The two lists could then have a leader each, so ``peer/membership/members.py`` adopts such a list from the
+peer's established leader, and from these votes. A *later leader* leads an epoch that began after the file took over,
+and servers match if their quorum and election addresses do.
 
 - The list has all of the peer's servers, with the same quorums: from a later leader, or any member of the peer's list.
 - It has all of them, with other quorums: from a later leader, or a member that was restored too.

@@ -12,6 +12,9 @@ below the fence descends from an earlier restore, and is not followed.
 
 Two ensembles that were started from one backup differ in their term ids (``zab/gaps.py``), even if their epochs
 coincide.
+
+If servers hold data from different restores, the data that was restored last has the highest epoch, and wins the
+election.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,9 @@
 ``zab/parking.py`` makes the decisions, and ``pipeline/parked_service.py`` owns the connections meanwhile.
 ``peer/clients/gate.py`` calls ``park`` and ``resume``. Each ``park`` leads to exactly one ``ConnectionsKept`` event.
 
+To park its connections, a server must be linked directly to a leader that reports moves, or be a leader that hands over
+on request or at an epoch rollover, and keeps running.
+
 Invariants:
 
 - All connections are parked in one step, before the tree applies transactions that may be uncommitted.
