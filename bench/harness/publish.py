@@ -5,7 +5,8 @@
     python -m bench publish                    # no measurement: only the tables
 
 A run replaces ``bench/results/RUN.jsonl``. It is refused if one of its published rows is missing, has fewer than three
-rounds, or was measured against a JVM that is not known to be warm.
+rounds, or was measured against a JVM that is not known to be warm. The warm-up for a workload ends as soon as
+ZooKeeper is warm, but its time is limited; ``--warm-up-s`` changes that limit.
 
 The runs compare with the ZooKeeper release in ``bench/servers/pom.xml``, which Maven downloads, because Debian's
 package is older. Set ``ZOOKEEPER_JARS`` to compare with another release.

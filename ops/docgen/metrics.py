@@ -19,6 +19,7 @@ INTRODUCTION: Final = """\
 This page lists the metrics that the admin port serves at `/metrics`; [Monitoring](monitoring.md) says which alerts to
 use, and explains [refusals](monitoring.md#what-should-i-alert-on). Times are in milliseconds unless the name says
 otherwise. A summary `NAME` is exported as `NAME_count`, `NAME_sum`, `NAME_avg`, `NAME_min` and `NAME_max`.
+Metrics with self-explanatory names follow each table; the `# HELP` lines of `/metrics` describe them.
 
 ZooKeeper's diagnostic command `mntr` reports the same metrics with the prefix `zk_`, except those that begin with
 `process_` or `trioquorum_`. It spells the parts of a summary as `zk_cnt_NAME`, `zk_avg_NAME` and so on. Like
@@ -29,6 +30,22 @@ server is not serving clients, as during an election, `/metrics` omits some metr
 """
 
 HEADINGS: Final = {GAUGE: "Gauges", COUNTER: "Counters", SUMMARY: "Summaries", TEXT: "Text, only in `mntr`"}
+
+NAMED_ONLY: Final = frozenset(
+    """
+    avg_latency max_latency min_latency connection_drop_probability disk_free_bytes ephemerals_count global_sessions
+    last_zxid leader_uptime local_sessions max_file_descriptor_count open_file_descriptor_count memory_used_bytes
+    num_alive_connections observer_master_id outstanding_requests process_resident_memory_bytes synced_followers
+    synced_non_voting_followers synced_observers trioquorum_epoch uptime watch_count znode_count
+
+    damage_repaired_count leader_change_connections_closed leader_change_connections_kept learner_commit_received_count
+    learner_proposal_received_count process_cpu_seconds_total request_throttle_wait_count stale_requests_dropped
+    sessionless_connections_expired ttl_node_created_count ttl_node_deleted_count
+
+    election_time follower_sync_time observer_sync_time readlatency snapshottime startup_snap_load_time
+    """.split()  # noqa: SIM905
+)
+"""The metrics whose descriptions only repeat their names. The page lists them after the table of their type."""
 
 OTHER_TOOLS: Final = """\
 ## Other tools
@@ -58,12 +75,15 @@ def page() -> str:
     """Return the text of the page."""
     parts = [INTRODUCTION]
     for kind, heading in HEADINGS.items():
+        names = sorted(name for name, metric in CATALOG.items() if metric.type == kind)
         rows = (
-            f"| `{name}` | {metric.description.removesuffix(', in milliseconds')}. |\n"
-            for name, metric in sorted(CATALOG.items())
-            if metric.type == kind
+            f"| `{name}` | {CATALOG[name].description.removesuffix(', in milliseconds')}. |\n"
+            for name in names
+            if name not in NAMED_ONLY
         )
         parts.append(f"## {heading}\n\n| metric | meaning |\n|---|---|\n{''.join(rows)}")
+        if others := ", ".join(f"`{name}`" for name in names if name in NAMED_ONLY):
+            parts.append(f"The other {heading.lower()} are {others}.\n")
     return "\n".join([*parts, OTHER_TOOLS])
 
 

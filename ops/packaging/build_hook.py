@@ -63,7 +63,8 @@ class CompiledWheel(BuildHookInterface[Any]):
 
         Compiled modules need at least the librt that their mypyc requires, but a wheel may not have a higher bound than
         its source archive (PEP 643). Pinning librt to the project's lower bound makes the installer choose a mypyc that
-        works with it. A build without isolation must install these requirements itself.
+        works with it, so raise that bound to use a newer mypyc. A build without isolation must install these
+        requirements itself.
         """
         if not compilation_requested():
             return []
