@@ -10,11 +10,11 @@ A page lists qualified names in a comment, and this script replaces the text fro
     <!-- end of docstrings -->
 
 A class includes the members, and a module the names, that no comment lists. A member that several classes share is
-described once, under the first of them. Async classes count as earlier than blocking ones, so the entry of a blocking
-class shows only its differences.
+described once, under the first of them. The entry of a blocking class shows only its differences from the async class.
+If it has none, the async class's entry names it.
 
-Three kinds of names get no entry of their own. Exceptions form a list, event classes follow a naming rule, and the
-low-level names in ``LOW_LEVEL`` are only named, because their few users read the source.
+Some names get no entry of their own. Exceptions and the classes of settings form lists, event classes follow a naming
+rule, and the low-level names in ``LOW_LEVEL`` are only named, because their few users read the source.
 """
 
 import argparse
@@ -48,6 +48,7 @@ from ops.docgen.declarations import (
     to_blocking,
 )
 from ops.docgen.docstrings import to_markdown, wrap
+from trioquorum.client import Stat
 from trioquorum.events import Event
 
 PAGES: Final = sorted((Path(__file__).parents[1] / "docs/api").glob("*.md"))
@@ -55,6 +56,8 @@ REGION: Final = re.compile(
     r"(?P<start><!-- ops/generate writes the docstrings of:\n(?P<names>.*?)-->).*?(?P<end><!-- end of docstrings -->)",
     re.DOTALL,
 )
+PARAGRAPH_BREAK: Final = re.compile(r"\n\n(?! )")
+"""Separates the paragraphs of a docstring. An indented example stays with the line that introduces it."""
 CODE_WIDTH: Final = 100
 
 INTERNAL_MEMBERS: Final = frozenset(("through", "shared_session", "lead", "rise", "encode", "decode", "decode_from"))
@@ -67,25 +70,60 @@ NOT_CONSTRUCTED: Final = re.compile(
 """Matches the classes whose constructors are not shown, because programs get their instances from other calls."""
 LOW_LEVEL: Final = re.compile(
     r"""
-    trioquorum\.client\.(Observer | (blocking\.)?Client\.(call|go_on|unique_name))
+    trioquorum\.cli\.(app|main)
+    | trioquorum\.client\.(Observer | (blocking\.)?Client\.(call|give_back|go_on|unique_name))
+    | trioquorum\.client\.recipes\.LockHandle\.lose
     | trioquorum\.config\.(
         FOUR_LETTER_WORDS | PEER_ID_MAX | STANDALONE_CLIENT | PeerSpec | ServerConfig
-        | check_peers | quorum_config | read_text
+        | check | check_peers | quorum_config | read_text
     )
+    | trioquorum\.errors\.(
+        CorruptSnapshot | FrameRefused | MemberIdTooLarge | NotHandedOver | NotRestored | RequestTooLong | RoleEnded
+    )
+    | trioquorum\.events\.Events\.emit
     | trioquorum\.invariants\.(broken|invariant)
-    | trioquorum\.peer\.run\.Surroundings
+    | trioquorum\.peer\.run\.(Surroundings|serve)
     | trioquorum\.testing\.(
-        LinkStream | MemoryPeer | Network | Safety | MemoryEnsemble\.(addresses|tell|translate_frame|wait_down)
+        LinkStream | MemoryPeer | Network | Safety | dial_over
+        | MemoryEnsemble\.(addresses|tell|translate_frame|wait_down)
     )
-    | trioquorum\.testing\.kazoo\.(KazooTestCase\.\w+ | KazooTestHarness\.log)
-    | trioquorum\.testing\.seeded\.Schedule\.(on_time_limit|shuffle)
+    | trioquorum\.testing\.kazoo\.(
+        KazooTestCase\.\w+ | get_global_cluster
+        | KazooTestHarness\.(log|setup_zookeeper|teardown_zookeeper|lose_connection|expire_session)
+    )
+    | trioquorum\.testing\.seeded\.(NODE | STEPS_PER_INSTANT_MAX | Schedule | run_in_real_time | schedule)
+    | trioquorum\.transport\.(PolledLink | deliver | Transports\.(extended|on_all_addresses|wrapped))
     | trioquorum_transports\.memory\.(
-        BACKLOG | Memory(Link|Listener|Transport) | MemoryNetwork\.(bind|dial|dial_again|left|sleep_with|unbind)
+        BACKLOG | Memory(Link|Listener|Transport)
+        | MemoryNetwork\.(bind|break_at|dial|dial_again|left|node_down|sleep_with|unbind)
     )
     """,
     re.VERBOSE,
 )
 """Matches the public names and members that mainly serve as hooks for trioquorum's own tests, tools and recipes."""
+SAME_KEYWORDS: Final = {
+    "trioquorum.client.Client.create2": "trioquorum.client.Client.create",
+    "trioquorum.client.Transaction.create": "trioquorum.client.Client.create",
+    "trioquorum.client.blocking.Client": "trioquorum.client.connect_tcp",
+    "trioquorum.client.connect": "trioquorum.client.connect_tcp",
+}
+"""Signatures that refer to another one for the keyword-only parameters that they share with it."""
+SAME_MEMBERS: Final = {
+    f"trioquorum.{name}.{member}": f"trioquorum.{owner}"
+    for name, members, owner in (
+        ("client.blocking.CachedCounter", "value fresh", "client.recipes.CachedCounter"),
+        ("client.blocking.Candidacy", "close", "client.recipes.Candidacy"),
+        ("client.blocking.Client", "this_session retry listen", "client.Client"),
+        ("client.blocking.Counter", "add", "client.recipes.Counter"),
+        ("client.blocking.MultiLock", "acquire release", "client.blocking.Lock"),
+        ("client.blocking.Tree", "changed close", "client.blocking.TreeCache"),
+        ("client.blocking.TreeCache", "fresh get children kept close", "client.recipes.TreeCache"),
+        ("client.recipes.MultiLock", "held acquire release", "client.recipes.Lock"),
+        ("testing.MemoryEnsemble", "start stop running partition heal", "testing.ZooKeeper"),  # It lists differences.
+    )
+    for member in members.split()
+}
+"""Members whose docstrings repeat those of another class in other words, each with the class that describes it."""
 
 
 class PageWriter:
@@ -111,10 +149,14 @@ class PageWriter:
         if inspect.ismodule(value):
             yield from self._describe_module(name)
             return
-        if LOW_LEVEL.fullmatch(name):
+        if LOW_LEVEL.fullmatch(name) or _has_no_differences(name):
             return
         if _is_listed_exception(name):
             yield self._describe_exception(name, value)
+            return
+        if table := next((table for table, (struct, _) in TABLES.items() if struct is value), None):
+            text = f"The fields are the keys of [`[{table}]`](../configuration.md#{table})."
+            yield wrap(f"`{name}(...)`: {text} {_describe_other_names(name)}", "- ")
             return
         yield f"### {_heading(name)}"
         if inspect.isclass(value):
@@ -122,9 +164,9 @@ class PageWriter:
         elif inspect.isclass(owner := resolve_name(parent)):
             method = read_members(owner)[short]
             assert isinstance(method, Function), f"{name} is not a method"
-            yield from self._describe_function(method)
+            yield from self._describe_function(name, method)
         elif inspect.isroutine(value):
-            yield from self._describe_function(replace(read_function(value), name=name))
+            yield from self._describe_function(name, replace(read_function(value), name=name))
             yield _describe_other_names(name)
         else:
             constant = read_constant(parent, short)
@@ -133,10 +175,10 @@ class PageWriter:
             yield from to_markdown(constant.doc, self._link)
 
     def _describe_module(self, module: str) -> Iterator[str]:
+        """Describe the module's names that no page lists. If there are none, the page wants its docstring instead."""
         names = _unlisted_names(module)
-        if names:
-            yield f"### Module `{module}`"
-        yield from to_markdown(read_docstring(import_module(module)), self._link)
+        if not names:
+            yield from to_markdown(read_docstring(import_module(module)), self._link)
         events = [name for name in names if _event_tag(name)]
         for name in names:
             if name not in events:
@@ -151,22 +193,26 @@ class PageWriter:
         text = " ".join([*to_markdown(read_docstring(kind), self._link), notes])
         return wrap(f"`{name}({', '.join(_class_arguments(name))})`: {text}", "- ")
 
-    def _describe_function(self, function: Function) -> Iterator[str]:
-        yield _code(_signature(function))
+    def _describe_function(self, name: str, function: Function) -> Iterator[str]:
+        yield _code(_signature(name, function))
         yield from to_markdown(function.doc, self._link)
 
     def _describe_class(self, name: str, kind: type) -> Iterator[str]:
         counterpart, arguments = _async_counterpart(name), _class_arguments(name)
         same_arguments = bool(counterpart and arguments) and arguments == _class_arguments(counterpart)
         if same_arguments:
-            yield _code(f"class {name}(...)  # the arguments of the async class")
+            yield _code(f"class {name}(...)")
         else:
-            yield _code(_format_call(f"class {name}", arguments) if arguments else f"class {name}")
-        yield from to_markdown(read_docstring(kind), self._link)
+            yield _code(_format_call(name, f"class {name}", arguments) if arguments else f"class {name}")
+        if counterpart:
+            lacking = _spans(each for each in _members(counterpart) if each not in _members(name))
+            note = f" It lacks {lacking}." if lacking else ""
+            yield wrap(f"Used like {self._link(counterpart)}, but without `await`.{note}")
+        yield from to_markdown(_own_docstring(name), self._link)
+        if twin := next((it for it in _classes() if _async_counterpart(it) == name and _has_no_differences(it)), ""):
+            yield f"For threads, use `{twin}`."
         yield _describe_other_names(name)
-        if table := next((table for table, (struct, _) in TABLES.items() if struct is kind), None):
-            yield f"The fields are the keys of [`[{table}]`](../configuration.md#{table})."
-        else:
+        if kind is not Stat:  # Its page has a table of the fields.
             yield from self._describe_members(name)
 
     def _describe_members(self, name: str) -> Iterator[str]:
@@ -176,10 +222,9 @@ class PageWriter:
             if member not in low_level:
                 by_owner.setdefault(_find_owner(name, member), []).append(member)
         own = by_owner.pop(name, [])
+        by_owner.pop(_async_counterpart(name), None)
         for owner, members in by_owner.items():
-            was_async = any(_members(owner)[each.name] != each for each in members)
-            names = _spans(each.name for each in members)
-            yield wrap(f"As in {self._link(owner)}{', but blocking' if was_async else ''}: {names}.")
+            yield wrap(f"As in {self._link(owner)}: {_spans(each.name for each in members)}.")
         if attributes := [self._describe_attribute(each) for each in own if isinstance(each, Attribute)]:
             yield "Fields:" if issubclass(resolve_name(name), msgspec.Struct) else "Attributes:"
             yield "\n".join(attributes).rstrip()
@@ -193,15 +238,16 @@ class PageWriter:
         for method in own:
             if isinstance(method, Function):
                 yield f"#### `{_label(name)}.{method.name}`"
-                yield from self._describe_function(self._abridge(name, method))
+                yield from self._describe_function(f"{name}.{method.name}", self._abridge(name, method))
 
     def _abridge(self, name: str, method: Function) -> Function:
-        """Replace the details of a docstring with a link, if an earlier class has the same docstring."""
-        summary, _, details = method.doc.partition("\n\n")
-        first = next(
-            it for it in _classes_on_page(name) if getattr(_members(it).get(method.name), "doc", "") == method.doc
-        )
-        return replace(method, doc=f"{summary} See {self._link(first)}.") if details and first != name else method
+        """Replace the exceptions of a blocking method with a reference, if the async method has the same ones."""
+        counterpart = _async_counterpart(name)
+        original = getattr(_members(counterpart).get(method.name), "doc", "") if counterpart else ""
+        text, _, raises = method.doc.partition("\n\nRaises:\n")
+        if raises and raises == original.partition("\n\nRaises:\n")[2]:
+            return replace(method, doc=f"{text}\n\nRaises the same exceptions as the async method.")
+        return method
 
     def _describe_attribute(self, attribute: Attribute) -> str:
         declaration = f"`{declare(attribute.name, attribute.annotation, attribute.value)}`"
@@ -339,29 +385,56 @@ def _described_base(kind: type) -> type | None:
 def _shown_members(name: str) -> list[Member]:
     """Return the members that a class's entry covers. It names a described base class instead of repeating it."""
     base = _described_base(resolve_name(name))
-    inherited = read_members(base) if base and not _async_counterpart(name) else {}
+    inherited = read_members(base) if base else {}
     members = (each for each in _members(name).values() if inherited.get(each.name) != each)
     return [each for each in members if f"{name}.{each.name}" not in entries()]
 
 
 def _find_owner(name: str, member: Member) -> str:
     """Return the class to which the entry of class ``name`` refers for ``member``, or ``name`` if it describes it."""
-    if isinstance(member, Alias):
-        return name
+    if owner := SAME_MEMBERS.get(f"{name}.{member.name}"):
+        return owner
     if counterpart := _async_counterpart(name):
         original = _members(counterpart).get(member.name)
         if member == original or (isinstance(original, Function) and _adds_nothing(member, original)):
             return counterpart
-    if not member.doc:
+    if isinstance(member, Alias) or not member.doc:
         return name
     return next(each for each in _classes_on_page(name) if member in _shown_members(each))
 
 
 def _adds_nothing(member: Member, original: Function) -> bool:
     """Return whether a blocking member has the signature of its async ``original``, and no paragraph of its own."""
-    paragraphs = original.doc.replace("async with", "with").split("\n\n") + original.doc.split("\n\n")
-    is_repeated = isinstance(member, Function) and set(member.doc.split("\n\n")) <= set(paragraphs)
+    is_repeated = isinstance(member, Function) and not _drop_repeated(member.doc, original.doc)
     return is_repeated and member == replace(to_blocking(original), doc=member.doc)
+
+
+def _drop_repeated(doc: str, original: str) -> str:
+    """Return the paragraphs of a blocking docstring that the async docstring ``original`` does not have."""
+    variants = (original, original.replace("async with", "with"))
+    known = [each.split() for text in variants for each in PARAGRAPH_BREAK.split(text)]
+    return "\n\n".join(each for each in PARAGRAPH_BREAK.split(doc) if each.split() not in known)
+
+
+def _own_docstring(name: str) -> str:
+    """Return the docstring of a class. A blocking class omits its summary, and the paragraphs of its async class."""
+    doc = read_docstring(resolve_name(name))
+    if counterpart := _async_counterpart(name):
+        return _drop_repeated(doc.partition("\n\n")[2], read_docstring(resolve_name(counterpart)))
+    return doc
+
+
+def _has_no_differences(name: str) -> bool:
+    """Return whether ``name`` is a blocking class about which the entry of its async class says everything."""
+    if name not in _classes() or not (counterpart := _async_counterpart(name)):
+        return False
+    if _own_docstring(name) or _other_names(name) or _members(name).keys() != _members(counterpart).keys():
+        return False
+    is_subclass = _described_base(resolve_name(counterpart)) is not None  # Its base class has the differences.
+    return is_subclass or (
+        _class_arguments(name) == _class_arguments(counterpart)
+        and all(_find_owner(name, each) == counterpart for each in _shown_members(name))
+    )
 
 
 def _class_arguments(name: str) -> Sequence[str]:
@@ -399,14 +472,25 @@ def _describe_event_names(events: list[str]) -> str:
     )
 
 
-def _signature(function: Function) -> str:
+def _signature(name: str, function: Function) -> str:
     head = f"{'async ' if function.is_async else ''}def {function.name}"
     decorator = f"@{function.decorator}\n" if function.decorator else ""
-    return decorator + _format_call(head, function.parameters, f" -> {function.returns}")
+    return decorator + _format_call(name, head, function.parameters, f" -> {function.returns}")
 
 
-def _format_call(head: str, parameters: Sequence[str], tail: str = "") -> str:
-    """Lay out a signature as a code formatter would."""
+def _refer_to_keywords(parameters: Sequence[str], other: str) -> list[str]:
+    """Return the lines of a parameter list, with a comment in place of the keyword-only ones that ``other`` has too."""
+    theirs = read_function(resolve_name(other)).parameters
+    keywords = {each.partition(":")[0]: each for each in theirs[theirs.index("*") + 1 :]}
+    lacking = ", ".join(key for key in keywords if not any(each.startswith(f"{key}:") for each in parameters))
+    own = [f"    {each}," for each in parameters if each not in keywords.values()]
+    return [*own, f"    ...  # the keyword arguments of {_label(other)}{lacking and f', except {lacking}'}"]
+
+
+def _format_call(name: str, head: str, parameters: Sequence[str], tail: str = "") -> str:
+    """Lay out the signature of ``name`` as a code formatter would."""
+    if name in SAME_KEYWORDS:
+        return "\n".join([f"{head}(", *_refer_to_keywords(parameters, SAME_KEYWORDS[name]), f"){tail}"])
     joined = ", ".join(parameters)
     if len(line := f"{head}({joined}){tail}") <= CODE_WIDTH:
         return line

@@ -23,7 +23,7 @@ This page lists every command, as `trioquorum COMMAND --help` describes it. The 
 examples and exit codes. Options that several commands share are described [at the end](#shared-arguments-and-options).
 """
 
-SHARED_USES_MIN: Final = 3
+SHARED_USES_MIN: Final = 2
 """An argument or option that this many commands share is described once."""
 
 

@@ -108,9 +108,8 @@ def lock(
     fifth of the session timeout to finish, or one second if a signal killed the command. They are then ended likewise,
     with a message.
 
-    If a process survives SIGKILL for five seconds, trioquorum names it and keeps the lock while it waits. The wait
-    lasts until that process ends, or until you send SIGTERM to trioquorum. Another user's process in another session
-    counts as a daemon, and is left running after one session timeout.
+    If a process survives SIGKILL, trioquorum names it, and normally keeps the lock until that process ends or you send
+    SIGTERM to trioquorum.
 
     Processes that can outlive the lock: A process in another session, such as a daemon or a background job below
     `su -c`, stays if the command ended by itself and not after a signal to stop. If the command itself is `setsid`, it
@@ -124,10 +123,6 @@ def lock(
     Terminals: The command runs in its own process group, and only one group can use the terminal at a time. A calling
     program that reads the terminal meanwhile, such as `make -j`, is suspended until you type `fg`. The command keeps
     its lock, unless it needs the terminal before that. To avoid this, redirect its input from /dev/null.
-
-    In a pipeline, or if the calling script runs as another user, the command gets the terminal only when it reads from
-    it. A program such as Ansible may therefore skip its prompts. Once the command has the terminal, Ctrl-C does not
-    reach a calling script that trioquorum may not signal, and you must press Ctrl-Z twice to suspend that script.
 
     Ctrl-C counts as a signal to stop even if the command continues, as an interactive shell does. The command's daemons
     are then ended when it exits.

@@ -158,13 +158,8 @@ def connect(
 ) -> Connection:
     """Open a client like ``connect_tcp``, from ``dials``: one async function per server, which opens a stream to it.
 
-    The servers are tried in round-robin order. The callback ``on_state`` receives each new ``State`` of the client. Its
-    first call, with CONNECTED, is delayed until the ``async with`` block is about to start, so a task that the callback
-    starts can already use the client.
-
-    With ``read_only=True``, a client that starts during an outage can use a server with ``read_only_enabled``. Its
-    session there is temporary, and ends with the connection. A client that already has a session must wait for a
-    quorum, because a read-only server cannot resume sessions.
+    The servers are tried in round-robin order. The first call of ``on_state``, with CONNECTED, is delayed until the
+    ``async with`` block is about to start, so a task that the callback starts can already use the client.
 
     All paths are relative to the znode ``chroot``, which need not exist yet. ``observer`` is an object that is shown
     every request and response, so that a test can record them. By default, the client does not start a new session when
@@ -222,10 +217,9 @@ def connect_tcp(
     The client connects to a random server of ``hosts``, and keeps its session when it has to move to another. It also
     learns of servers that join or leave later, if the ensemble's configuration uses the same addresses as ``hosts``.
 
-    When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session, and
-    ``on_state`` receives EXPIRED and then CONNECTED. Credentials, caches and persistent watches carry over.
-    However, the client starts no new session if your program has created ephemeral znodes without a recipe.
-    Calls raise ``SessionExpiredError`` instead, so that you notice the loss of those znodes. ``renew`` overrides this.
+    When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session,
+    unless your program has created ephemeral znodes without a recipe. Credentials, caches and persistent watches carry
+    over.
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
@@ -238,7 +232,8 @@ def connect_tcp(
         on_state: A synchronous function that is called with the client's new ``State`` whenever it changes. Exceptions
             that this function or a watcher raises are logged.
         read_only: If no server has a quorum, connect to one whose setting ``read_only_enabled`` lets it answer reads.
-            Such a server may return stale data, refuses writes with NOTREADONLY, and accepts only new sessions.
+            Such a server may return stale data, refuses writes with NOTREADONLY, and accepts only new sessions, which
+            end with the connection.
         sasl: ``Kerberos()``, or a user name and password for DIGEST-MD5. A rejected login raises ``AuthFailedError``.
         tls: An SSL context, which enables TLS.
         renew: True always starts a new session when the session expires, and False never does. See above for None.

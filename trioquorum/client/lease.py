@@ -14,7 +14,8 @@ Servers may disagree about a session's timeout: a resumed session negotiates it 
 original one. The lease relies on the lowest that any of them has granted.
 
 While a lock is held, ``LeaseKeeper`` sends heartbeats. The first one on each connection is a renewal. If that is not
-confirmed, the next ones are empty writes, unless the program has written recently.
+confirmed, the next ones are empty writes, unless the program has written recently. It sends four renewals, or eight
+empty writes, per session timeout.
 """
 
 from __future__ import annotations

@@ -13,7 +13,9 @@ What must never happen, and the rule against it:
 
 - A second cluster beside an existing one. An instance without data founds only if no member reports data, another list,
   or anything that cannot be interpreted. Only a member that accepts no connection counts as absent, and only if it was
-  not such an obstacle before it stopped. With ``require_all``, none does.
+  not such an obstacle before it stopped. With ``require_all``, none does. A member that rejects the secret, or accepts
+  a connection without answering, is therefore an obstacle. If the members belong to different clusters, the instance
+  joins only a cluster that contains a majority of them.
 - Emptied voters outvote the data. An instance that has seen the cluster remembers it, and may not lead with an empty
   history until every voter has reported that it has no data either.
 - Two instances count as one voter. Server ids belong to the configuration, not to a position in a list. A newcomer

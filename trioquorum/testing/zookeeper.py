@@ -71,9 +71,8 @@ class ZooKeeper:
     the leader (``init_limit_ticks``). The number of connections from one address is unlimited. With
     ``extended_types_enabled`` in a dict of settings, empty containers and expired TTL znodes are deleted every 100 ms.
 
-    An overloaded test machine does not cause a leader election. The peers measure their timeouts on a shared clock,
-    which stops while any of them is waiting for the CPU. A peer therefore times out only if your test pauses it or cuts
-    it off. Session timeouts use the same clock, so sessions expire later on an overloaded machine.
+    An overloaded test machine does not cause a leader election: a peer times out only if your test pauses it or cuts it
+    off. Sessions expire later on such a machine.
 
     Args:
         peers: The number of voters, which are numbered from 1. A single server is standalone.

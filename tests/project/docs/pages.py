@@ -10,12 +10,6 @@ PAGES = sorted(
     for file in ROOT.glob(pattern)
 )
 
-VARYING = (
-    (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}", "TIME"),
-    (r"session 0x[0-9a-f]+ from 127\.0\.0\.1:\d+", "SESSION"),
-    (r"--ensemble 127\.0\.0\.1:\d+", "ENSEMBLE"),
-)
-
 
 def read(page):
     return (ROOT / page).read_text("utf-8")
@@ -51,10 +45,3 @@ def file_name(program):
 def steps(transcript):
     """Split a ``console`` block into commands, each with its output."""
     return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", transcript, re.MULTILINE)
-
-
-def normalize(output):
-    """Replace the times, sessions and ports in a command's output with placeholders."""
-    for pattern, name in VARYING:
-        output = re.sub(pattern, name, output)
-    return output.strip()

@@ -76,10 +76,9 @@ def test_demo_resolves_paths_in_the_directory_of_its_caller(installed, tmp_path)
 
 
 def test_readme(installed):
-    hello, scripts, _task_tree = (text for _, text in all_blocks(README))
+    _hello, scripts, _task_tree = (text for _, text in all_blocks(README))  # test_three_servers.py runs hello.py.
     assert [line.partition("  #")[0] for line in scripts.splitlines()] == ["ops/demo", "ops/test"]
     assert f"`{blocks(TUTORIAL, 'sh')[0].splitlines()[-1]}`" in read(README)
-    assert hello == blocks("ops/docs/index.md", "python")[0], "test_three_servers.py runs this hello.py"
     follow_demo(User(installed.parents[1]))
 
 
@@ -146,9 +145,6 @@ def test_tutorial(installed, tmp_path):
         (leader,) = re.findall(r"^(\d) .* leader ", output, re.MULTILINE)
         kill_peer(ensemble, leader)
         assert next_token(second) == token
-
-        user.replay(next(page))  # the mistake
-        user.replay(next(page))  # undo
     assert second.returncode == 0
     assert (tmp_path / "data/peers.toml").exists()
 

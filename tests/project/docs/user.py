@@ -10,23 +10,18 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
-from tests.project.docs.pages import file_name, normalize, steps
-
-ZXID = r"0x[0-9a-f]+"
+from tests.project.docs.pages import file_name, steps
 
 
 def assert_shown(output, shown):
-    """Compare real output with a page's, in which ``...`` stands for any text; return the match of its zxids.
+    """Compare real output with a page's, in which ``...`` stands for any text.
 
     Fencing tokens and the widths of columns may differ.
     """
-    output, shown = (
-        re.sub(r"token \d+", "token N", re.sub(r"(?<=\S) +", " ", normalize(it))) for it in (output, shown)
-    )
-    parts = [re.sub(ZXID, f"({ZXID})", re.escape(part.strip())) for part in shown.split("...")]
+    output, shown = (re.sub(r"token \d+", "token N", re.sub(r"(?<=\S) +", " ", it.strip())) for it in (output, shown))
+    parts = [re.escape(part.strip()) for part in shown.split("...")]
     found = re.fullmatch(".*".join(parts), output, re.DOTALL)
     assert found, f"the page shows:\n{shown}\nthe output is:\n{output}"
-    return found
 
 
 def read_lines(process, shown):
@@ -54,8 +49,6 @@ class User:
 
     def __init__(self, directory, *first_on_path):
         self.directory = directory
-        self.zxids = {}
-        """Maps the zxids in the page's transcripts to those that the commands really printed."""
         path = [each for each in os.environ["PATH"].split(os.pathsep) if Path(each) != Path(sys.executable).parent]
         self.env = {name: value for name, value in os.environ.items() if name not in ("VIRTUAL_ENV", "PYTHONPATH")}
         self.env |= {"PATH": os.pathsep.join([*map(str, first_on_path), *path]), "TRIOQUORUM_COMPILE": ""}
@@ -97,6 +90,4 @@ class User:
             if exported := re.fullmatch(r"export (\w+)=(\S+)", line):
                 self.env[exported[1]] = exported[2]
                 continue
-            output = self.run(re.sub(ZXID, lambda zxid: self.zxids[zxid[0]], line))
-            found = assert_shown(output, shown)
-            self.zxids |= zip(re.findall(ZXID, normalize(shown)), found.groups(), strict=True)
+            assert_shown(self.run(line), shown)

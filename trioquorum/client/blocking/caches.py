@@ -227,7 +227,7 @@ class Counter(_Recipe[recipes.Counter[Number]]):
         return self._run(lambda counter: counter.add(change, timeout=timeout))
 
     def set(self, value: Number, *, timeout: float | None = None) -> None:
-        """Set the value unconditionally."""
+        """Set the value unconditionally. Raises the same errors as ``add``."""
         self._run(lambda counter: counter.set(value, timeout=timeout))
 
     def replace(self, expected: Number, value: Number, *, timeout: float | None = None) -> bool:

@@ -53,7 +53,7 @@ class Partition(_Recipe[recipes.Partition]):
     """Divides ``items`` among the current members, and rebalances when they change. Each item has one owner at a time.
 
     ``items`` is a list of strings, such as shard names. A plain string counts as one item per character. All members
-    must pass the same ``items``; ``trioquorum.client.recipes.Partition`` explains why, and how to add one.
+    must pass the same ``items``.
 
     Raises:
         TypeError: an item is not a string.

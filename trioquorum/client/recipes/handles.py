@@ -84,13 +84,9 @@ class LockHandle:
         Any thread may read it. It is accurate immediately after a pause or a suspend of the machine. Once it has
         reported a lapsed lease, stop within a session timeout: the client then deletes the znode without waiting.
 
-        While it holds a lock, the client checks four times per session timeout that a quorum of servers still knows its
-        session. If these checks go unanswered, ``lost`` becomes true after 70 to 95 % of the session timeout. The
-        holder thus learns of the loss before the servers can expire the session and give the lock to another client.
-
-        If the servers are Java ZooKeeper, the client verifies its session with an empty write, eight times per session
-        timeout. ``lost`` becomes true when no such write has succeeded for 55 to 70 % of the timeout. The manual's page
-        "Limits and known issues" lists the limits with those servers.
+        If no quorum of servers confirms the session, ``lost`` becomes true after 70 to 95 % of the session timeout,
+        before the servers can give the lock to another client. With Java ZooKeeper, that takes 55 to 70 %, and the
+        manual's page "Limits and known issues" lists further limits.
         """
         return bool(self._loss_reason(Hold.report_loss))
 

@@ -6,7 +6,9 @@ that is run interactively therefore starts as the foreground group.
 In a pipeline, the wrapper's group stays in the foreground until the command uses the terminal, because a pager in that
 group needs the keyboard too. The kernel then stops the command with SIGTTIN or SIGTTOU, and the wrapper makes it the
 foreground group and continues it. The same applies if the wrapper may not signal its calling script, which can then get
-Ctrl-C only from the terminal.
+Ctrl-C only from the terminal. Once the command has the terminal, Ctrl-C no longer reaches such a script, and suspending
+it takes a second Ctrl-Z. In both cases, a program such as Ansible may skip its prompts, because it starts in the
+background.
 """
 
 import os
