@@ -133,6 +133,13 @@ def test_handle_that_cannot_be_checked_is_refused_when_it_is_added():
             for mistake in (lock, None, False, handle.path, {"/lock": handle}, threading.Lock()):
                 with pytest.raises(TypeError, match="needs a LockHandle"):
                     update.check_lock(mistake)
+            with blocking.MultiLock(client, ["/a", "/b"]) as handles:
+                with pytest.raises(TypeError, match="once for each value"):
+                    update.check_lock(handles)
+                checks = client.transaction()
+                for each in handles.values():
+                    checks.check_lock(each)
+                assert checks.commit() == [None, None]
             with pytest.raises(ValueError, match="is a copy"):
                 update.check_lock(pickle.loads(pickle.dumps(handle)))
         (jobs := blocking.Queue(client, "/jobs")).put(b"job")

@@ -143,6 +143,8 @@ class Transaction:
         hold = getattr(handle, "_hold", NotImplemented)
         if not isinstance(hold, Hold | None):
             advice = "pass the result of acquire(), of the lock's `with` statement, or of current_lock()"
+            if isinstance(handle, Mapping):
+                advice = "for a MultiLock, call check_lock once for each value of its dict"
             raise TypeError(f"check_lock needs a LockHandle, not {handle!r}; {advice}")
         if hold is None:
             raise ValueError(f"cannot check {handle!r}, because it is a copy; pass the holder's own handle")
