@@ -20,6 +20,7 @@ from tests.kit.processes import Ensemble
 from tests.kit.relays import SilenceableRelay
 from tests.kit.samples import sample
 from tests.tools.lock.kit import Wrappers, finish
+from trioquorum.cli.connection import ENABLE_ADMIN
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.client.blocking import Client
 from trioquorum.client.four_letter import four_letter_word
@@ -185,6 +186,18 @@ def test_refused_login_is_named(server, tmp_path, command):
     (tmp_path / "login").write_text("sasl:user:wrong")
     code, _, errors = run(*command.split(), "-E", server.tls_host, "--auth-file", tmp_path / "login", *server.options())
     assert (bool(code), "--auth-file" in errors, WRONG_CAUSE.search(errors)) == (True, True, None), errors
+
+
+def test_only_an_absent_admin_port_gets_the_advice_to_enable_one(tmp_path):
+    def find_advised(url):
+        commands = (["top"], ["explain"], ["history", "/"])
+        return [ENABLE_ADMIN in run(*each, "--admin", url, *server.options())[2] for each in commands]
+
+    with SecureServer(tmp_path) as server:
+        server.ca.issue("server.pem", "another.test")
+        assert find_advised(server.admin) == [True] * 3
+        server.start().wait_serving()
+        assert find_advised(server.admin) == [False] * 3
 
 
 @contextmanager

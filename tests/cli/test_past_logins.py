@@ -100,10 +100,18 @@ def test_error_messages_name_the_cause(secured, tmp_path):
     assert secured.run("sasl", "undo", "/hello", "--at", "10m ago").stderr.count("the past is known from") == 1
 
 
+@pytest.mark.parametrize("secured", [""], indirect=True)
+@pytest.mark.parametrize("path", ["/Kerberos", "/wrong password"])
+def test_advice_does_not_depend_on_the_path(secured, path):
+    assert secured.run("superuser", "create", path).exit_code == 0
+    assert secured.run("superuser", "acl", path, "sasl:billing:r").exit_code == 0
+    assert "a user with READ permission" in secured.run("other user", "history", path).stderr
+
+
 @pytest.mark.parametrize("reason", [NO_KERBEROS, "this server requires authentication with x509"])
 def test_server_without_passwords_gets_no_advice_to_use_one(reason, capsys):
     with pytest.raises(typer.Exit), reporting_history_errors(ConnectionOptions(), "/hello"):
-        raise NotAllowed(f"https://127.0.0.1:8081: {reason}")
+        raise NotAllowed(reason, "https://127.0.0.1:8081")
     message = capsys.readouterr().err
     assert "--tls-certificate" in message
     assert "--auth-file" not in message

@@ -4,12 +4,8 @@ Such a server is running and may have a quorum, so a report must name the certif
 """
 
 import ssl
-from typing import Final
 
 from trioquorum.client.connect_failures import CERTIFICATE_ADVICE, Cause, find_certificate_cause
-
-_SERVER_REFUSED: Final = "its certificate is refused"
-_CLIENT_REFUSED: Final = "it refuses our certificate"
 
 
 def describe_ssl_error(error: BaseException) -> str:
@@ -23,10 +19,5 @@ def describe_certificate_refusal(error: BaseException) -> str:
     """Return which certificate was refused and what to check, or an empty string if ``error`` is of another kind."""
     if (cause := find_certificate_cause(error)) is None:
         return ""
-    refusal = _CLIENT_REFUSED if cause is Cause.CLIENT_UNTRUSTED else _SERVER_REFUSED
+    refusal = "it refuses our certificate" if cause is Cause.CLIENT_UNTRUSTED else "its certificate is refused"
     return f"{refusal}: {describe_ssl_error(error)}; {CERTIFICATE_ADVICE[cause]}"
-
-
-def is_certificate_refusal(problem: str) -> bool:
-    """Return whether a ``problem`` of a report contains a result of ``describe_certificate_refusal``."""
-    return _SERVER_REFUSED in problem or _CLIENT_REFUSED in problem
