@@ -26,6 +26,7 @@ from trioquorum.client.blocking import Client
 from trioquorum.client.four_letter import four_letter_word
 from trioquorum.tools.monitor.admin_client import Credentials, get_json
 from trioquorum.tools.monitor.feed_reader import fetch_tasks
+from trioquorum.wire.records import Acl
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
@@ -186,6 +187,18 @@ def test_refused_login_is_named(server, tmp_path, command):
     (tmp_path / "login").write_text("sasl:user:wrong")
     code, _, errors = run(*command.split(), "-E", server.tls_host, "--auth-file", tmp_path / "login", *server.options())
     assert (bool(code), "--auth-file" in errors, WRONG_CAUSE.search(errors)) == (True, True, None), errors
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="not applicable: Windows has no /dev/stdin")
+@pytest.mark.parametrize("command", sample(["get /piped", "history /piped", "lock /j -- true"], long=2))
+def test_auth_file_may_be_a_pipe(server, command):
+    with Client(server.host(1), sasl=("user", "old-password")) as client:
+        client.ensure("/piped", acl=[Acl(31, "sasl", "user")])
+    name, *arguments = command.split()
+    options = ["-E", server.tls_host, *server.options(), "--auth-file", "/dev/stdin"]
+    words, login = [sys.executable, *MODULE, name, *options, *arguments], b"sasl:user:old-password\n"
+    result = subprocess.run(words, input=login, capture_output=True, timeout=WITHIN_S, check=False)
+    assert result.returncode == 0, result.stderr
 
 
 def test_only_an_absent_admin_port_gets_the_advice_to_enable_one(tmp_path):
