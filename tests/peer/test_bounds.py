@@ -26,6 +26,7 @@ from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.transport import Link
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_frames
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.retry_policy import RoleOutcome
 from trioquorum.zab.votes import Vote
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -112,8 +113,15 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
         oracle=None,
         members=SimpleNamespace(committed=QuorumConfig(())),
         stats=None,
+        timeouts=None,
     )
-    following = Following(cast("PeerContext", peer), cast("ElectionDriver", None), Vote(2, 0, 1, 0), observer=False)
+    following = Following(
+        cast("PeerContext", peer),
+        cast("ElectionDriver", None),
+        RoleOutcome(began_at=0),
+        Vote(2, 0, 1, 0),
+        observer=False,
+    )
     packets = [QuorumPacket(PacketType.REQUEST, number, bytes(MEGABYTE)) for number in range(ENOUGH)]
     following._send_all(packets)
     sent: list[bytes] = []

@@ -15,7 +15,7 @@ from trioquorum.simulator.faulty_links import Response
 from trioquorum.simulator.plan import DATA_LOSSES, DEFAULT_TIMEOUTS, FAILED_WINNER, LINK_FAULTS, parse_fault_kinds
 from trioquorum.simulator.simulation import simulate
 from trioquorum.wire import quorum
-from trioquorum.zab.candidacy import Candidacy
+from trioquorum.zab.retry_policy import RetryPolicy
 
 
 def blocked_port_plan(response, path):
@@ -40,7 +40,7 @@ def test_run_survives_link_fault(name):
 
 
 def without_withdrawals(patch):
-    patch.setattr(Candidacy, "take_withdrawal", lambda self, now: None)
+    patch.setattr(RetryPolicy, "take_withdrawal", lambda self, now: None)
 
 
 def without_checksums(patch):

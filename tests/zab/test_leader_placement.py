@@ -48,7 +48,7 @@ def test_time_to_quorum_of_a_single_voter_is_zero() -> None:
 
 
 def leader(config=FIVE, synced=(2, 3, 4, 5), **state):
-    return LeaderReport(1, config, tick_s=1.0, sync_limit_ticks=5, synced=frozenset(synced), **state)
+    return LeaderReport(1, config, tick_s=1.0, sync_limit_s=5.0, synced=frozenset(synced), **state)
 
 
 TROUBLED = {

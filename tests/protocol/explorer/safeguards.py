@@ -17,7 +17,6 @@ from trioquorum.zab import (
     reachability,
     standing,
 )
-from trioquorum.zab.candidacy import Candidacy
 from trioquorum.zab.election import Election
 from trioquorum.zab.electorate import Electorate
 from trioquorum.zab.establishment import Step
@@ -29,6 +28,7 @@ from trioquorum.zab.learner import Learner
 from trioquorum.zab.learner_handshake import LearnerHandshake, Stage
 from trioquorum.zab.membership import MembershipState
 from trioquorum.zab.reachability import Reachability
+from trioquorum.zab.retry_policy import RetryPolicy
 from trioquorum.zab.standing import knowledge
 from trioquorum.zab.votes import NO_VOTE
 
@@ -362,14 +362,14 @@ def a_pending_voter_reports_no_quorum(patch):
 
 @safeguard("blocked-needed", "no leader is elected")
 def a_failed_winner_withdraws(patch):
-    patch.setattr(Candidacy, "take_withdrawal", lambda self, now: None)
+    patch.setattr(RetryPolicy, "take_withdrawal", lambda self, now: None)
 
 
 @safeguard("lost-disk-late-zookeeper", "without an acknowledged write")
 def a_winner_that_waited_for_data_does_not_withdraw(patch):
-    @wrap(patch, Candidacy, "record_failed_term")
-    def withdraw_anyway(real, self, term_s, other_voters, *, is_brief, waited_for_disks):
-        real(self, term_s, other_voters, is_brief=is_brief, waited_for_disks=False)
+    @wrap(patch, RetryPolicy, "record")
+    def withdraw_anyway(real, self, outcome, now, other_voters):
+        return real(self, replace(outcome, met_obstacle=False), now, other_voters)
 
 
 @safeguard("withdrawn-rollback", "have a better history")

@@ -1,8 +1,8 @@
 """The election model with blocked quorum ports, withdrawals (quorum-protocol §5.4), and lost or rolled-back disks.
 
 A withdrawal hides a history from the other voters, so this model also requires that every established leader has the
-last acknowledged write. The production ``Candidacy`` decides who withdraws. The model has no clock: a withdrawal ends
-at the peer's second timeout, which the search places before, during and after the others' election.
+last acknowledged write. The production ``RetryPolicy`` decides who withdraws. The model has no clock: a withdrawal
+ends at the peer's second timeout, which the search places before, during and after the others' election.
 """
 
 from dataclasses import dataclass
@@ -14,7 +14,8 @@ from tests.protocol.explorer.search import require
 from tests.zab.kit import zx
 from trioquorum.wire.election import PeerState
 from trioquorum.wire.zxid import zxid_epoch
-from trioquorum.zab.candidacy import Candidacy
+from trioquorum.zab.retry_policy import RetryPolicy, RoleOutcome
+from trioquorum.zab.timeouts import Timeouts
 from trioquorum.zab.votes import NO_VOTE
 
 WITHDRAWAL_TIMEOUTS = 2
@@ -44,20 +45,22 @@ class WithdrawingVoter(Voter):
 
     def __init__(self, sid, zxid, machine):
         super().__init__(sid, zxid, machine)
-        self.candidacy = Candidacy()
+        self.policy = RetryPolicy(Timeouts(0, 0, 0, 0, 0))
         self.timeouts_left = 0
 
     def fail_term(self, waited_for_disks):
-        self.candidacy.record_failed_term(
-            0, len(self.machine.others), is_brief=False, waited_for_disks=waited_for_disks
-        )
+        self._record(RoleOutcome(began_at=0, term_began_at=0, met_obstacle=waited_for_disks))
 
     def fail_transfer(self):
-        self.candidacy.record_failed_transfer(0)
+        self._record(RoleOutcome(began_at=0, transfer_unanswered=True))
         self.look()
 
+    def _record(self, outcome):
+        self.policy.record(outcome, 1, len(self.machine.others))
+        self.policy._backoff_s = 0.0  # Without a clock, states that differ only in their pause are the same.
+
     def look(self, strict=False):
-        withdrawn = self.candidacy.take_withdrawal(0) is not None
+        withdrawn = self.policy.take_withdrawal(0) is not None
         self.timeouts_left = WITHDRAWAL_TIMEOUTS * withdrawn
         strict, self.strict_next = strict or self.strict_next, False
         self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid), strict=strict, withdrawn=withdrawn))

@@ -1,5 +1,6 @@
 """Election bugs: votes that are compared or counted wrongly, and voters that do not respond."""
 
+import copy
 import math
 from collections.abc import Iterable
 from typing import Any
@@ -65,6 +66,7 @@ def waits_for_a_silent_leader_for_ever(patch: pytest.MonkeyPatch) -> None:
 
     def patient(self: Following, *args: Any, **options: Any) -> None:
         real(self, *args, **options)
-        self._init_limit_s = self._sync_limit_s = math.inf
+        self._timeouts = copy.copy(self._timeouts)
+        self._timeouts.init_limit_s = self._timeouts.sync_limit_s = math.inf
 
     patch.setattr(Following, "__init__", patient)

@@ -30,7 +30,7 @@ CONNECTION_GRACE_S: Final = 0.5
 
 
 class ClientGate:
-    """Attaches at most one service to the client ports; ``served`` is set once the current role is established.
+    """Attaches at most one service to the client ports.
 
     ``read_only`` creates the service for a peer that has long been without a leader, if read-only mode is enabled
     (client-protocol §19).
@@ -43,7 +43,6 @@ class ClientGate:
         tick_s: float,
         read_only: Callable[[], ReadOnlyService | None] | None,
     ) -> None:
-        self.served = False
         self._ports = ports
         self._parked = parked
         self._tick_s = tick_s
@@ -71,15 +70,15 @@ class ClientGate:
             with trio.CancelScope() as self._pause:
                 await trio.sleep_forever()
 
-    def _pause_ports(self) -> None:
+    def pause_ports(self) -> None:
+        """Let new connections wait for the service that is about to be attached, instead of refusing them."""
         self._ports.set_paused(True)
         self._pause.deadline = trio.current_time() + CONNECTION_GRACE_S
 
     def begin(self, role: trio.Nursery, *, soon: bool) -> None:
         """Refuse sessions until the next ``role`` serves; ``soon`` means that its leader is already known."""
-        self.served = False
         if soon:
-            self._pause_ports()
+            self.pause_ports()
             return
         self._ports.set_paused(False)
         if self._read_only is not None:
@@ -107,11 +106,6 @@ class ClientGate:
         while self._service_tasks is not None:  # Its tasks are cancelled, and end within a few turns of the loop.
             await trio.lowlevel.checkpoint()
 
-    def hand_over(self) -> None:
-        """Stop refusing clients, because the role is established and is about to call ``serve``."""
-        self.served = True
-        self._pause_ports()
-
     async def serve(
         self, service: Service, heard_at: Callable[[], float | Reason] | None = None, *, admits: bool = True
     ) -> None:
@@ -124,7 +118,7 @@ class ClientGate:
                 await self._parked.resume(service, admits=admits)
                 await trio.sleep_forever()
             finally:
-                self._pause_ports()
+                self.pause_ports()
                 if heard_at is not None:
                     self._parked.park(service, heard_at())
                 if service.options.audit is not None:

@@ -31,6 +31,7 @@ from trioquorum.wire.records import WRITES
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.parking import MoveLog, Reason, check_resumption, parking_deadline
 from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.timeouts import Timeouts
 
 RESUME_SLICE_S: Final = 0.005
 RESUME_BATCH: Final = 500
@@ -54,11 +55,12 @@ class ParkedClients:
     established role, or to ``None`` if its master reports none.
     """
 
-    def __init__(self, config: ServerConfig, members: Members, ports: ClientPorts) -> None:
+    def __init__(self, config: ServerConfig, timeouts: Timeouts, members: Members, ports: ClientPorts) -> None:
         # An oracle lets one voter continue alone, so two quorums need not overlap.
         self.enabled = bool(config.keep_connections) and not config.oracle_path
         self.moves: MoveLog | None = None
         self._config = config
+        self._timeouts = timeouts
         self._members = members
         self._ports = ports
         self._parking: _Parking | None = None
@@ -111,8 +113,7 @@ class ParkedClients:
             return
         assert self.moves is not None
         assert not isinstance(heard_at, Reason)
-        tick_s = self._config.tick_time_ms / 1000
-        sync_limit_s = self._config.sync_limit_ticks * tick_s
+        tick_s, sync_limit_s = self._timeouts.tick_s, self._timeouts.role_change_limit_s
         deadline_for = partial(parking_deadline, trio.current_time(), heard_at, tick_s, sync_limit_s)
         by_timeout = sorted(parked.clients.values(), key=lambda client: -client.timeout_ms)
         self._parking = _Parking(parked, self.moves, self._members.committed, deadline_for, by_timeout)

@@ -11,7 +11,7 @@ track each learner's progress.
 Invariant: no learner is sent an epoch that is not on this peer's disk.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -26,6 +26,7 @@ from trioquorum.peer.role_failures import advise_on_blocked_port
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.handshake import EpochAgreement
 from trioquorum.zab.restores import clock_epoch
+from trioquorum.zab.retry_policy import RoleOutcome
 
 ELECTION_HOLDOFF_S: Final = 1.5
 """Covers the longest pause that a peer makes between two roles."""
@@ -35,21 +36,22 @@ BOOTSTRAP_WAIT_S_MAX: Final = 2.0
 
 
 class LeaderDiscovery:
-    """The epoch agreement of one term. ``drop_learners(reason)`` closes the learners' links and accepts no more."""
+    """The epoch agreement of one term. Cancelling ``accept_scope`` closes the learners' links and accepts no more."""
 
-    def __init__(self, context: PeerContext, elections: ElectionDriver, drop_learners: Callable[[str], None]) -> None:
-        config = context.config
+    def __init__(
+        self, context: PeerContext, elections: ElectionDriver, outcome: RoleOutcome, accept_scope: trio.CancelScope
+    ) -> None:
         self._context = context
         self._elections = elections
-        self._drop_learners = drop_learners
-        self._init_limit_s = config.init_limit_ticks * config.tick_time_ms / 1000
-        self._designated_limit_s = min(self._init_limit_s, 2 * config.tick_time_ms / 1000)
-        self._epoch_write_timeout_s = context.next_epoch_write_timeout_s()
+        self._outcome = outcome
+        self._accept_scope = accept_scope
+        self._init_limit_s = context.timeouts.init_limit_s
+        self._designated_limit_s = min(self._init_limit_s, 2 * context.timeouts.tick_s)
         self._quorum_connect_s = 0.0  # how long a quorum took to connect
         self.epoch = -1  # until a quorum has connected
         members = context.members
         self._agreement = EpochAgreement(
-            config.my_id,
+            context.config.my_id,
             members.committed,
             context.epochs.accepted,
             members.last_seen,
@@ -66,14 +68,14 @@ class LeaderDiscovery:
 
     async def wait_for_epoch(self) -> None:
         """Wait until a quorum has connected, which determines ``epoch``, or raise ``RoleEnded``."""
-        context = self._context
+        context, policy = self._context, self._context.retry_policy
         my_id, accepted = context.config.my_id, context.epochs.accepted
         context.events.emit(PhaseChanged(phase="discovery", epoch=accepted))
         accepted = context.history_guard.epoch_to_exceed()
         if self._check_founding():
             accepted = max(accepted, clock_epoch(context.options.wall_ms()))  # above the tokens of a lost ensemble
         self._propose_epoch(my_id, accepted)
-        timeout_s = context.next_connect_timeout_s() if self._elections.has_connectivity else self._init_limit_s
+        timeout_s = policy.take_connect_timeout_s() if self._elections.has_connectivity else self._init_limit_s
         if not self._elections.leading_votes:
             # A designated leader was not elected: voters that do not come at once are electing another one.
             timeout_s = self._designated_limit_s
@@ -100,7 +102,7 @@ class LeaderDiscovery:
             RoleEnded: no quorum acknowledged in time, or a voter has a better history than this peer.
         """
         self._ack_own_epoch()
-        timeout_s = min(self._epoch_write_timeout_s + self._quorum_connect_s, self._init_limit_s)
+        timeout_s = min(self._context.retry_policy.epoch_write_timeout_s + self._quorum_connect_s, self._init_limit_s)
         with trio.move_on_after(timeout_s):
             await self._epoch_acked.wait()
         stuck = self._agreement.dispensable_laggards()
@@ -224,7 +226,7 @@ class LeaderDiscovery:
             RoleEnded: an epoch write timed out.
         """
         await trio.lowlevel.checkpoint()
-        timeout_s = self._epoch_write_timeout_s
+        timeout_s = self._context.retry_policy.epoch_write_timeout_s
         steps = ((self._epoch_decided, self._epoch_known), (self._epoch_acked, self._may_sync))
         for begun, noted in steps:
             await begun.wait()
@@ -237,7 +239,7 @@ class LeaderDiscovery:
 
     def _record_slow_disk(self, timeout_s: float) -> None:
         """Keep this peer from withdrawing (§5.4), unless the expired ``timeout_s`` cannot grow any further."""
-        self._context.met_slow_disk = timeout_s < self._init_limit_s
+        self._outcome.met_slow_disk = timeout_s < self._init_limit_s
 
     async def watch_missing_voters(self) -> None:
         """Handle a quorum that is not enough, because some of its voters are empty or incomplete (§21.1).
@@ -260,7 +262,7 @@ class LeaderDiscovery:
 
         with self._elections.watching_voters(on_voter_looking):
             while True:
-                with trio.move_on_after(min(context.config.tick_time_ms / 1000, BOOTSTRAP_WAIT_S_MAX)):
+                with trio.move_on_after(min(context.timeouts.tick_s, BOOTSTRAP_WAIT_S_MAX)):
                     await stepping_down.wait()
                 if agreement.obstacle() is not None and not agreement.deserters():
                     self._set_leader_summary(has_waited=True)
@@ -268,6 +270,7 @@ class LeaderDiscovery:
                 if self._epoch_acked.is_set() and not stepping_down.is_set():
                     return
                 if (obstacle := agreement.obstacle()) is not None:
+                    self._outcome.met_obstacle = True
                     context.history_guard.report_obstacle(obstacle)
                     if (accepted := agreement.highest_accepted(obstacle.missing)) >= self.epoch:
                         await context.epochs.set_accepted(accepted)  # The next term must be one that it can join.
@@ -283,10 +286,8 @@ class LeaderDiscovery:
 
         Otherwise the others would elect this peer again, every time, before that voter is LOOKING.
         """
-        config = self._context.config
-        self._drop_learners("a voter has refused this leader")
-        dial_ms = 2 * config.election_settle_ms + config.learner_connect_tries * config.learner_connect_retry_ms
-        await trio.sleep(dial_ms / 1000 + ELECTION_HOLDOFF_S)
+        self._accept_scope.cancel(reason="a voter has refused this leader")
+        await trio.sleep(self._context.timeouts.dial_window_s + ELECTION_HOLDOFF_S)
 
 
 async def wait_or_raise(event: trio.Event, otherwise: Exception, timeout_s: float) -> None:

@@ -57,7 +57,7 @@ class ReconfigDriver:
     async def _drain_learners(self) -> None:
         """Wait for the last client replies to be sent, and for learners to receive the activation and disconnect."""
         await trio.sleep(FINAL_REPLY_GRACE_S)
-        with trio.move_on_after(self._context.config.tick_time_ms / 2000):
+        with trio.move_on_after(self._context.timeouts.half_tick_s):
             await trio.lowlevel.checkpoint()
             while not all(map(is_backup, self._port.handlers)):
                 await self._port.departures.park()

@@ -215,7 +215,7 @@ class LearnerHandler:
         ack = await self._receive_reply()
         await master.epoch_acked(self.sid, decode_ack_epoch(ack.data or b""), ack.zxid)
         self._identified = True
-        self.history = HistorySender(self._link, master.context, self.sid, master.history_limit_s)
+        self.history = HistorySender(self._link, master.context, self.sid, master.context.timeouts.history_limit_s)
         self._port.joined(self)
         await master.synchronize(self, ack.zxid)
         members = master.context.members
@@ -241,7 +241,7 @@ class LearnerHandler:
     async def _receive_learner_info(self) -> tuple[LearnerInfo, int]:
         master = self._master
         limits = master.context.config.limits
-        limit_s = min(limits.handshake_timeout_ms / 1000, master.init_limit_s)
+        limit_s = min(limits.handshake_timeout_ms / 1000, master.context.timeouts.init_limit_s)
         with trio.move_on_after(limit_s):
             dialects, frame_max = master.context.dialects, limits.link_frame_bytes_max
             skip_acl = master.context.config.auth.skip_acl
@@ -269,7 +269,7 @@ class LearnerHandler:
         return info, zxid_epoch(packet.zxid)
 
     async def _receive_reply(self, grace_s: float = 0.0) -> QuorumPacket:
-        packets = await self._packets(self._master.init_limit_s + grace_s)
+        packets = await self._packets(self._master.context.timeouts.init_limit_s + grace_s)
         if self._handshake.expected == PacketType.ACKEPOCH and packets[0].type == PacketType.NEWEREPOCH:
             accepted = zxid_epoch(packets[0].zxid)
             if not 0 <= accepted < EPOCH_MAX:
@@ -311,7 +311,7 @@ class LearnerHandler:
     @property
     def sync_deadline(self) -> float:
         """The time until which a learner that is receiving a snapshot counts as making progress."""
-        return self.history.progress_at + self._master.init_limit_s + self.history.grace_s
+        return self.history.progress_at + self._master.context.timeouts.init_limit_s + self.history.grace_s
 
     def begin_sync(self, throttle: SyncThrottle, plan: SyncPlan) -> None:
         """Acquire a synchronization slot, held until the learner acknowledges NEWLEADER (§8).
@@ -453,8 +453,6 @@ class LearnerMaster(Protocol):
 
     context: PeerContext
     first_packet_types: frozenset[PacketType]
-    init_limit_s: float
-    history_limit_s: float
 
     @property
     def service(self) -> Service:

@@ -45,8 +45,6 @@ class ObserverMaster:
         retained_max = limits.queue_limit_for_max_frames(limits.observer_master_bytes_max)
         self.feed = service.feed = ObserverFeed(service, retained_max)
         self._half_ticks = 0
-        self.init_limit_s = context.config.init_limit_ticks * context.config.tick_time_ms / 1000
-        self.history_limit_s = 10 * self.init_limit_s
         self._epoch = epoch
         self._wanted = trio.Event()
 
@@ -76,15 +74,14 @@ class ObserverMaster:
 
     async def _ticker(self) -> None:
         """Send heartbeats twice per tick, and drop silent observers once per tick; idle while there are none."""
-        half_tick_s = self.context.config.tick_time_ms / 2000
         sync_limit = self.context.config.sync_limit_ticks
         while True:
             if not self.port.handlers:
                 self._wanted = trio.Event()
                 await self._wanted.wait()
-            await trio.sleep(half_tick_s)
+            await trio.sleep(self.context.timeouts.half_tick_s)
             self._ping()
-            await trio.sleep(half_tick_s)
+            await trio.sleep(self.context.timeouts.half_tick_s)
             self._half_ticks += 2
             self._ping()
             for handler in list(self.port.handlers.values()):

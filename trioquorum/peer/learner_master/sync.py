@@ -43,7 +43,6 @@ class LearnerSync:
         self._context = context
         self._port = port
         self._service = service
-        self._init_limit_s = config.init_limit_ticks * config.tick_time_ms / 1000
         self._snapshot_syncs = SyncThrottle(config.snapshot_syncs_max)
         self._diff_syncs = SyncThrottle(config.diff_syncs_max)
         self._commits = trio.lowlevel.ParkingLot()
@@ -83,7 +82,7 @@ class LearnerSync:
     async def _wait_until_applied(self, barrier: int) -> None:
         """Wait until ``barrier`` and any decided reconfiguration are committed, and all commits are applied."""
         service = self._service
-        with trio.move_on_after(self._init_limit_s):
+        with trio.move_on_after(self._context.timeouts.init_limit_s):
             await wait_idle(service.sliced_apply)
             while not service.machine.may_synchronize(barrier):
                 service.on_next_commit = self._commits.unpark_all

@@ -83,7 +83,7 @@ class Members:
         """The ``origin`` file, with the server lists that wrote the history; set once the data is loaded."""
         self.files = ConfigFiles(config, events)
         self.addresses = PeerAddresses(config, stored, lambda: self.former, self._propagate)
-        self.succession = Succession(config.tick_time_ms / 1000)
+        self.succession = Succession()
 
     async def reconcile_files(self) -> None:
         """At startup, adopt the proposal in the configuration files, and then bring all files up to date.
