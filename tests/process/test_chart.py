@@ -109,6 +109,11 @@ def test_rules_are_up_to_date():
     assert chart.RULES.read_text() == chart.render_rules(), "run ops/generate"
 
 
+@pytest.mark.completeness
+def test_setting_keys_are_up_to_date():
+    assert chart.SETTING_KEYS.read_text() == chart.render_setting_keys(), "run ops/generate"
+
+
 @needs_helm
 def test_manifests_are_up_to_date():
     for path, text in chart.render_manifests().items():
@@ -142,6 +147,12 @@ def test_chart_passes_lint(values):
         ({"settings": {"tickTime": [1]}}, "tickTime"),
         ({"settings": {"a=b": "c"}}, "a=b"),
         ({"clientTls": {"clientAuth": "need"}}, "set clientTls.secret"),
+        ({"passwords": {"required": True}}, "set passwords.secret"),
+        *(({"peerTls": {"mode": mode}}, "set peerTls.secret") for mode in ("accept", "prefer", "require")),
+        *(
+            ({"settings": {key: "true"}}, f"settings.{key} would have no effect")
+            for key in ("enforce.auth.enable", "maxclientcnxns", "superUsers", "zookeeper.tcpKeepAlive")
+        ),
         ({"clientTls": {"secret": "tls"}, "peerTls": {"secret": "tls"}}, "a CA of their own"),
         ({"monitoring": {"rules": True}}, "set monitoring.serviceMonitor"),
         *(({"settings": {key: "x"}}, "conflicts") for key in ("server.4", "dataDir", "zookeeper.db.autocreate")),
@@ -156,6 +167,32 @@ def test_wrong_values_are_refused(values, complaint):
     assert done.returncode != 0
     assert complaint in done.stderr
     assert PASSWORD_MARK not in done.stderr
+
+
+@needs_helm
+def test_applied_settings_are_accepted():
+    keys = ["4lw.commands.whitelist", "authProvider.1", "metricsProvider.httpPort", "superUser.second"]
+    keys += ["trioquorum.history_hours", "zookeeper.snapCount"]
+    assert find_container({"settings": dict.fromkeys(keys, 1)})["args"] == [f"--set={key}=1" for key in keys]
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"passwords": {"secret": "a"}}, {"sessionRequireClientSASLAuth=true"}),
+        ({"passwords": {"secret": "a", "required": True}}, {"sessionRequireClientSASLAuth=true"}),
+        ({"passwords": {"secret": "a", "required": False}}, {"sessionRequireClientSASLAuth=false"}),
+        ({"peerTls": {"secret": "a"}}, {"sslQuorum=true", "portUnification=false"}),
+        ({"peerTls": {"secret": "a", "mode": "require"}}, {"sslQuorum=true", "portUnification=false"}),
+        ({"peerTls": {"secret": "a", "mode": "prefer"}}, {"sslQuorum=true", "portUnification=true"}),
+        ({"peerTls": {"secret": "a", "mode": "accept"}}, {"sslQuorum=false", "portUnification=true"}),
+        ({"passwords": {"secret": "", "required": False}, "peerTls": {"secret": "", "mode": ""}}, set()),
+    ],
+)
+def test_secret_enforces_its_protection_unless_a_value_relaxes_it(values, expected):
+    (extra,) = (each["value"] for each in find_container(values)["env"] if each["name"] == "ZOO_CFG_EXTRA")
+    assert set(re.findall(r"(?:sessionRequireClientSASLAuth|sslQuorum|portUnification)=\w+", extra)) == expected
 
 
 @needs_helm
@@ -192,6 +229,8 @@ SHRINKING = {"shrinking": True}
         ({"replicas": 5}, {}, "the removed servers must run"),
         (SHRINKING, {"image": {"tag": "new"}}, "shrinking=false alone"),
         (SHRINKING | {"settings": {"tickTime": 1000}}, {}, "shrinking=false alone"),
+        ({"peerTls": {"secret": "a", "mode": "accept"}}, {"peerTls": {"secret": "", "mode": ""}}, ""),
+        ({}, {"peerTls": {"secret": "a"}}, "accept, prefer and require in turn"),
         ({}, SHRINKING, "would start two servers"),
         (SHRINKING, SHRINKING | {"replicas": 5}, "would start two servers"),
     ],

@@ -44,15 +44,17 @@ peerTls:
   # A Secret with tls.key, tls.crt and ca.crt. Its CA must sign nothing else, because every certificate from that CA
   # can copy all znodes. While you replace the CA, keep both CAs in ca.crt, or the servers briefly refuse each other.
   secret: ""
-  # To turn on TLS in a running ensemble, upgrade three times: with the modes accept, prefer and require.
-  mode: require
+  # To turn on TLS in a running ensemble, upgrade three times: with the modes accept, prefer and require. With a Secret,
+  # an empty mode means require.
+  mode: ""
 
 passwords:
   # A Secret whose keys are user names, and whose values are their passwords. The key NAME.second holds a second
   # password for the user NAME. After you change the Secret, restart the servers with `kubectl rollout restart`.
   secret: ""
-  # Refuses clients that do not log in. Turn it off until all your running clients have a password.
-  required: true
+  # With a Secret, the servers refuse clients that do not log in. Turn that off until all your running clients have a
+  # password:
+  # required: false
 
 # Further zoo.cfg settings, such as {maxClientCnxns: 200, superUser: admin}; see ops/docs/configuration.md.
 settings: {}

@@ -13,6 +13,12 @@
 {{- if and (ne .Values.clientTls.clientAuth "none") (not .Values.clientTls.secret) }}
   {{- fail "clientTls.clientAuth has no effect without TLS; set clientTls.secret" }}
 {{- end }}
+{{- if and .Values.peerTls.mode (not .Values.peerTls.secret) }}
+  {{- fail "peerTls.mode has no effect without a certificate; set peerTls.secret, or make peerTls.mode empty to run without TLS between the servers" }}
+{{- end }}
+{{- if and .Values.passwords.required (not .Values.passwords.secret) }}
+  {{- fail "passwords.required has no effect without passwords; set passwords.secret, or set passwords.required=false to admit every client" }}
+{{- end }}
 {{- if and .Values.monitoring.rules (not .Values.monitoring.serviceMonitor) }}
   {{- fail "monitoring.rules needs the labels of the chart's ServiceMonitor; set monitoring.serviceMonitor" }}
 {{- end }}
@@ -23,12 +29,18 @@
   "sslQuorum.*" "portUnification" "client\\.certReload" "java\\.security\\.auth\\.login\\.config"
   "sessionRequireClientSASLAuth"
 }}
+{{- $applied := .Files.Get "files/setting-keys.yaml" | fromYamlArray }}
 {{- range $key, $_ := .Values.settings }}
   {{- if regexMatch "(?i)password|superDigest" $key }}
     {{- fail (printf "settings.%s would be visible in the pods' arguments; use passwords.secret and settings.superUser" $key) }}
   {{- end }}
   {{- if regexMatch (printf "^(zookeeper\\.)?(%s)$" (join "|" $reserved)) $key }}
     {{- fail (printf "settings.%s conflicts with the servers, volumes, ports or Secrets that the chart configures; remove it, and see values.yaml" $key) }}
+  {{- end }}
+  {{- $bare := trimPrefix "zookeeper." $key }}
+  {{- /* A server refuses an unknown key that begins with "trioquorum.", but only warns about any other. */}}
+  {{- if not (or (has $bare $applied) (regexMatch "^(superUser|authProvider)\\." $bare) (hasPrefix "trioquorum." $key)) }}
+    {{- fail (printf "settings.%s would have no effect; correct its spelling or remove it, and see ops/docs/configuration.md" $key) }}
   {{- end }}
 {{- end }}
 {{- end }}

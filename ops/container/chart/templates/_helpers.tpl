@@ -60,7 +60,7 @@ client.certReload=true
 {{- end }}
 {{- if .Values.peerTls.secret }}
 sslQuorum={{ ne .Values.peerTls.mode "accept" }}
-portUnification={{ ne .Values.peerTls.mode "require" }}
+portUnification={{ has .Values.peerTls.mode (list "accept" "prefer") }}
 ssl.quorum.keyStore.location=/credentials/peer-tls.pem
 ssl.quorum.trustStore.location=/secrets/peer-tls/ca.crt
 sslQuorumReloadCertFiles=true
@@ -68,7 +68,7 @@ sslQuorumReloadCertFiles=true
 ssl.quorum.clientHostnameVerification=false
 {{- end }}
 {{- if .Values.passwords.secret }}
-sessionRequireClientSASLAuth={{ .Values.passwords.required }}
+sessionRequireClientSASLAuth={{ dig "required" true .Values.passwords }}
 {{- end }}
 {{- end }}
 
