@@ -195,6 +195,7 @@ PROMETHEUS = "metricsProvider.className=org.apache.zookeeper.metrics.prometheus.
     [
         (["admin.enableServer=true"], "admin", "http://127.0.0.1:8080"),
         (["admin.enableServer=false"], "admin", "none"),
+        (["admin.serverPort=9090", "admin.enableServer=false"], "admin", "none"),
         (["admin.serverPort=9090"], "admin", "http://127.0.0.1:9090"),
         (["admin.serverPort=9090", "admin.serverAddress=0.0.0.0"], "admin_host", "0.0.0.0"),
         (["admin.snapshot.enabled=false"], "admin_snapshots.enabled", "false"),
