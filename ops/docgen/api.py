@@ -117,7 +117,7 @@ SAME_MEMBERS: Final = {
         ("client.blocking.Counter", "add", "client.recipes.Counter"),
         ("client.blocking.MultiLock", "acquire release", "client.blocking.Lock"),
         ("client.blocking.Tree", "changed close", "client.blocking.TreeCache"),
-        ("client.blocking.TreeCache", "fresh get children kept close", "client.recipes.TreeCache"),
+        ("client.blocking.TreeCache", "fresh get children", "client.recipes.TreeCache"),
         ("client.recipes.MultiLock", "held acquire release", "client.recipes.Lock"),
         ("testing.MemoryEnsemble", "start stop running partition heal", "testing.ZooKeeper"),  # It lists differences.
     )

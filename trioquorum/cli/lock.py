@@ -124,6 +124,9 @@ def lock(
     program that reads the terminal meanwhile, such as `make -j`, is suspended until you type `fg`. The command keeps
     its lock, unless it needs the terminal before that. To avoid this, redirect its input from /dev/null.
 
+    In a pipeline, or if the calling script runs as another user, the command gets the terminal only when it reads from
+    it. A program such as Ansible may therefore skip its prompts.
+
     Ctrl-C counts as a signal to stop even if the command continues, as an interactive shell does. The command's daemons
     are then ended when it exits.
     """

@@ -115,7 +115,10 @@ class TreeCache(_Recipe[recipes.TreeCache], InterruptSafeContext[Tree]):
         return activity
 
     def kept(self, *, wait: bool = True) -> AbstractContextManager[Tree]:
-        """Return a block like ``with cache:``. With ``wait=False``, it starts before the cache is loaded."""
+        """Return a block like ``with cache:``. With ``wait=False``, it starts before the cache is loaded.
+
+        The block has its own copy, so read the ``Tree`` that it returns, and not this object.
+        """
         return ActivityBlock(lambda: Tree(self)._activity(wait=wait))
 
     def start(self, *, wait: bool = True) -> Tree:
