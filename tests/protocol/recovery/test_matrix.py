@@ -192,7 +192,7 @@ REGRESSIONS = {
         (1,),
     ),
 }
-"""Cases that depend on one safeguard each (``test_safeguards.py``), with the servers' real timers."""
+"""Cases that once failed, with the servers' real timers. Most depend on one safeguard (``test_safeguards.py``)."""
 
 
 @pytest.mark.long

@@ -272,8 +272,8 @@ SAFEGUARDS = {
     ),
     "a refused leader steps down before it answers": Safeguard(
         edit(LeaderDiscovery.watch_missing_voters, "self._elections.end_role()", "pass"),
-        partial(matrix.test_regression, "quorum without the refuser"),
-        "timed out after 120 s",
+        stepping_down.test_voter_that_refused_a_leader_is_not_told_to_follow_it_again,
+        "followed the refused leader again",
     ),
     "a leader with a low epoch steps down": Safeguard(
         stub(EpochAgreement, "highest_accepted", -1),

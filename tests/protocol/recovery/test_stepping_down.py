@@ -6,7 +6,7 @@ import trio
 from tests.protocol.recovery.disks import disk_states, unchecked_ensemble
 from tests.simulator.kit import events_of
 from trioquorum.config import Settings
-from trioquorum.events import StateChanged, VotersWithoutData
+from trioquorum.events import Elected, StateChanged, VotersWithoutData
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 
@@ -41,6 +41,23 @@ def test_leader_steps_down_for_a_required_voter(cause):
             await ensemble.wait_until(lambda: events_of(ensemble, VotersWithoutData))
             await ensemble.start(3)
             assert cause in await next_step_down(ensemble), "stepped down for another reason"
+
+    run(0, scenario)
+
+
+def test_voter_that_refused_a_leader_is_not_told_to_follow_it_again():
+    """It would dial a leader that has stepped down, and miss the start of the next election."""
+    disks = disk_states()
+
+    async def scenario():
+        async with unchecked_ensemble() as ensemble:
+            set_disks(ensemble, disks["behind"].files, {}, disks["another ensemble"].files)
+            await ensemble.start(1, 2)
+            await ensemble.wait_until(lambda: events_of(ensemble, VotersWithoutData))
+            await ensemble.start(3)
+            await ensemble.wait_until(lambda: ensemble.peers[3].state == "leading")
+            leaders = [it.event.leader for it in events_of(ensemble, Elected, 3)]
+            assert leaders == [1, 3], "the voter followed the refused leader again"
 
     run(0, scenario)
 
