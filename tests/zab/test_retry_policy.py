@@ -120,6 +120,13 @@ def test_epoch_write_timeout_doubles_with_each_failed_term_until_this_peer_serve
     assert policy.epoch_write_timeout_s == expected[0]
 
 
+@pytest.mark.parametrize(("tick_ms", "init_ticks"), list(product((100, 300, 700, 2000), (3, 7, 10))))
+def test_epoch_write_timeout_reaches_exactly_the_init_limit(tick_ms, init_ticks):
+    """Below that limit, a leader whose disk hangs waits for it instead of withdrawing."""
+    timeouts = Timeouts(tick_ms, init_ticks, 2, 0, 0)
+    assert fail(RetryPolicy(timeouts), times=10).epoch_write_timeout_s == timeouts.init_limit_s
+
+
 def test_epoch_write_timeout_survives_more_failed_terms_than_a_float_has_doublings():
     assert fail(new_policy(), times=1100).epoch_write_timeout_s == INIT_LIMIT_S
 

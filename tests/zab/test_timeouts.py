@@ -8,8 +8,8 @@ from trioquorum.zab.timeouts import Timeouts
 def test_ticks_become_seconds():
     timeouts = Timeouts(tick_ms=2000, init_ticks=10, sync_ticks=5, connect_ticks=3, dial_ms=1400)
     assert (timeouts.tick_s, timeouts.half_tick_s, timeouts.dial_window_s) == (2, 1, 1.4)
-    assert (timeouts.init_limit_s, timeouts.retry_limit_s, timeouts.history_limit_s) == (20, 20, 200)
-    assert (timeouts.sync_limit_s, timeouts.role_change_limit_s, timeouts.second_leader_s) == (10, 10, 12)
+    assert (timeouts.init_limit_s, timeouts.history_limit_s) == (20, 200)
+    assert (timeouts.sync_limit_s, timeouts.second_leader_s) == (10, 12)
     assert timeouts.connect_limit_s == 6
 
 

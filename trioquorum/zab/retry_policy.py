@@ -104,7 +104,7 @@ class RetryPolicy:
         self._refused_leaders: set[int] = set()
         timeouts = self._timeouts
         self._connect_timeout_s = min(timeouts.sync_limit_s, timeouts.init_limit_s)
-        self.epoch_write_timeout_s = min(max(timeouts.tick_s, EPOCH_WRITE_TIMEOUT_S_MIN), timeouts.retry_limit_s)
+        self.epoch_write_timeout_s = min(max(timeouts.tick_s, EPOCH_WRITE_TIMEOUT_S_MIN), timeouts.init_limit_s)
 
     def begin_role(self, now: float, successor: int | None) -> RoleOutcome:
         """Return the outcome for the next role to fill in. It includes the leaders that earlier roles refused."""
@@ -129,11 +129,11 @@ class RetryPolicy:
         self._refused_leaders |= outcome.refused_leaders
         if len(self._refused_leaders) > 1:
             self._refused_leaders.clear()
-            return self._backoff_s + max(self._timeouts.retry_limit_s, ELECTION_PAUSE_S_MIN)
+            return self._backoff_s + max(self._timeouts.init_limit_s, ELECTION_PAUSE_S_MIN)
         return self._backoff_s
 
     def _record_failed_term(self, outcome: RoleOutcome, term_s: float, role_s: float, other_voters: int) -> None:
-        self.epoch_write_timeout_s = min(2 * self.epoch_write_timeout_s, self._timeouts.retry_limit_s)
+        self.epoch_write_timeout_s = min(2 * self.epoch_write_timeout_s, self._timeouts.init_limit_s)
         is_brief = role_s <= self._timeouts.tick_s  # It met no timeout, so it is no evidence of a blocked port.
         if outcome.met_obstacle or outcome.met_slow_disk:
             # The port works, and this peer's vote for itself may be all that keeps an outdated server from winning.
@@ -142,7 +142,7 @@ class RetryPolicy:
                 self._backoff_s = BACKOFF_MAX_S
         elif not is_brief:
             # The next winners may fail too. Without a limit, one that never withdraws would keep this peer out.
-            self._withdraw(min(term_s, self._timeouts.retry_limit_s), elections=other_voters)
+            self._withdraw(min(term_s, self._timeouts.init_limit_s), elections=other_voters)
 
     def _withdraw(self, waited_s: float, *, elections: int) -> None:
         self._waited_s = waited_s

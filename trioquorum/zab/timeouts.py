@@ -19,9 +19,6 @@ class Timeouts:
         self.connect_limit_s = (connect_ticks or init_ticks) * tick_ms / 1000
         self.dial_window_s = dial_ms / 1000  # how long a learner retries a leader whose port is closed
         self.second_leader_s = (sync_ticks + 1) * self.tick_s
-        # These are initLimit and syncLimit too, but rounded differently, which can change the run of a simulator seed.
-        self.retry_limit_s = init_ticks * self.tick_s
-        self.role_change_limit_s = sync_ticks * self.tick_s
 
     def heartbeat_half_ticks(self, shortest_timeout_ms: int) -> int:
         """Return the number of half ticks between heartbeats, given the shortest timeout that any session may have.

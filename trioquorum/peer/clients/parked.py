@@ -113,7 +113,7 @@ class ParkedClients:
             return
         assert self.moves is not None
         assert not isinstance(heard_at, Reason)
-        tick_s, sync_limit_s = self._timeouts.tick_s, self._timeouts.role_change_limit_s
+        tick_s, sync_limit_s = self._timeouts.tick_s, self._timeouts.sync_limit_s
         deadline_for = partial(parking_deadline, trio.current_time(), heard_at, tick_s, sync_limit_s)
         by_timeout = sorted(parked.clients.values(), key=lambda client: -client.timeout_ms)
         self._parking = _Parking(parked, self.moves, self._members.committed, deadline_for, by_timeout)
