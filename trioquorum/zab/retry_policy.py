@@ -57,7 +57,8 @@ class RoleOutcome(msgspec.Struct, kw_only=True):
     established: bool = False  # this peer served, as a leader or a learner
     met_obstacle: bool = False  # a quorum reached this leader, but its data did not suffice
     met_slow_disk: bool = False  # an epoch write timed out, and the next term will wait longer
-    refused_leaders: set[int] = msgspec.field(default_factory=set)  # excludes those with a worse vote than this peer's
+    refused_leaders: set[int] = msgspec.field(default_factory=set)
+    """Leaders that this peer refused because they lack its commits, although their vote was at least as good."""
     transfer_completed: bool = False  # this peer sent or received a history, instead of finding a leader
     transfer_unanswered: bool = False  # this peer offered its history, but the receiver did not connect
     transfer_refused: bool = False  # this peer refused the TRUNC of a history source
@@ -85,11 +86,13 @@ class RetryPolicy:
     - A peer that has refused two different leaders adds initLimit to the pause, and at least 10 s. Its vote could elect
       each of them in turn, so that they are never LOOKING together. The pause outlasts their failed terms.
     - The epoch write timeout begins at a tick, and at least 1 s, and doubles with each failed term, so that an ensemble
-      whose disks are all slow can establish a leader.
+      whose disks are all slow can establish a leader. A leader whose timeout expires at its limit counts as any other
+      failed leader, and withdraws.
     - The connect timeout begins at syncLimit, after which a silent link counts as lost. It doubles with each use,
       because opening a link takes several round trips. Both timeouts grow up to initLimit.
 
     An established role resets all of the above, but neither ``failed_successors`` nor a pending snapshot request.
+    The policy is kept only in memory, so a restart resets everything, including the restart after a full disk.
     """
 
     def __init__(self, timeouts: Timeouts) -> None:
@@ -161,7 +164,10 @@ class RetryPolicy:
         return Withdrawal(now, self._waited_s, waits_for_others=self._failures > 1)
 
     def take_connect_timeout_s(self) -> float:
-        """Return the timeout for connecting a new leader and its voters, whose link may have failed since the vote."""
+        """Return the timeout for connecting a new leader and its learners, and double it for the next call.
+
+        Both sides use it, because their link may have failed since the vote.
+        """
         timeout_s = self._connect_timeout_s
         self._connect_timeout_s = min(2 * timeout_s, self._timeouts.init_limit_s)
         return timeout_s
