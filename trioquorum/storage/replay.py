@@ -41,7 +41,7 @@ class Replayer:
         tree, log, digests = loaded.tree, self._txn_log, self.applier.digests
         self.applier.replace_tree(tree)
         log.base = loaded.zxid
-        digests.start_from_snapshot(tree, loaded.digest)
+        digests.start_from_snapshot(tree, loaded.digest, loaded.end)
         if check is not None and log.last_zxid > loaded.end and not log.completeness.fuzzy:
             digests.set_exact_from(log.last_zxid)
         missed = set(loaded.skipped)
