@@ -81,7 +81,8 @@ class ExactnessCheck:
     async def run(self, log_dir: Path) -> bool:
         """Return True if the files prove that the tree contains no later change. A server may be running on them."""
         if not self._taken:
-            return True  # The snapshot of an empty tree.
+            # The snapshot of an empty tree. If an ensemble's first writes overlapped it, an ACL change goes unnoticed.
+            return True
         try:
             marker = await Completeness.load(Overlay(log_dir))
             snapshots = sorted_by_zxid(await Folder(self._snapshot.parent).list(), SNAPSHOT)

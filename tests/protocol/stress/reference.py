@@ -4,7 +4,7 @@ from trioquorum import events
 from trioquorum.tree.paths import SPECIAL
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import decode_txn
-from trioquorum.wire.zxid import zxid_counter
+from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 
 ALARMS = (
     events.BestReplicaIncomplete,
@@ -17,7 +17,7 @@ ALARMS = (
     events.RepairBlocked,
     events.SnapshotSkipped,
 )
-"""No disk of the stress loses flushed data, so each of these events is a failure, unless it is a refused TRUNC."""
+"""No disk of the stress loses flushed data, so each of these events is a failure, unless the refusal is correct."""
 
 
 def is_refused_truncation(event):
@@ -52,6 +52,7 @@ class Reference:
         self.committed = 0
         self._proposed_starts = {}  # epoch → the last zxid of its leader, when the synchronization began
         self._starts = {}  # the start of an established epoch → the zxid before it
+        self._terms = {}  # a peer that is leading → its epoch
         self._states = {0: frozenset()}
 
     def zxids(self):
@@ -90,14 +91,16 @@ class Reference:
 
     def check_event(self, peer, event):
         """Record an event of the ``MemoryPeer`` ``peer``, and check that peer's tree."""
-        assert not isinstance(event, ALARMS) or is_refused_truncation(event), (
-            f"false alarm of server {peer.id}: {event}"
-        )
+        is_correct = is_refused_truncation(event) or self._refuses_replaced_leader(event)
+        assert not isinstance(event, ALARMS) or is_correct, f"false alarm of server {peer.id}: {event}"
         match event:
+            case events.StateChanged():
+                self._terms.pop(peer.id, None)
             case events.TreeRestored(zxid=zxid):
                 self.restored[zxid] = self.restoring
             case events.PhaseChanged(phase="synchronization", epoch=epoch) if peer.state == "leading":
                 self._proposed_starts[epoch] = peer.database.last_zxid
+                self._terms[peer.id] = epoch
             case events.Established(role="leader", epoch=epoch, zxid=zxid):
                 self._starts[zxid] = self._proposed_starts[epoch]
                 lost = set(self.txns(self.committed)) - set(self.txns(zxid))
@@ -108,6 +111,11 @@ class Reference:
             self.compare(f"server {peer.id}", peer.database.tree, peer.database.last_zxid)
         if is_serving:
             self.committed = max(self.committed, peer.database.last_zxid)
+
+    def _refuses_replaced_leader(self, event):
+        """Return True if ``event`` reports a leader that really lacks commits, because a later epoch has some."""
+        is_known = isinstance(event, events.HistoryKept) and event.leader in self._terms
+        return is_known and self._terms[event.leader] < zxid_epoch(max(self.txns(self.committed), default=0))
 
 
 def _apply(txn, state):
