@@ -1,5 +1,7 @@
 """The reference model of the stress: every history that any server has logged, including the discarded ones."""
 
+import re
+
 from trioquorum import events
 from trioquorum.tree.paths import SPECIAL
 from trioquorum.wire.records import Op
@@ -52,7 +54,6 @@ class Reference:
         self.committed = 0
         self._proposed_starts = {}  # epoch → the last zxid of its leader, when the synchronization began
         self._starts = {}  # the start of an established epoch → the zxid before it
-        self._terms = {}  # a peer that is leading → its epoch
         self._states = {0: frozenset()}
 
     def zxids(self):
@@ -94,13 +95,10 @@ class Reference:
         is_correct = is_refused_truncation(event) or self._refuses_replaced_leader(event)
         assert not isinstance(event, ALARMS) or is_correct, f"false alarm of server {peer.id}: {event}"
         match event:
-            case events.StateChanged():
-                self._terms.pop(peer.id, None)
             case events.TreeRestored(zxid=zxid):
                 self.restored[zxid] = self.restoring
             case events.PhaseChanged(phase="synchronization", epoch=epoch) if peer.state == "leading":
                 self._proposed_starts[epoch] = peer.database.last_zxid
-                self._terms[peer.id] = epoch
             case events.Established(role="leader", epoch=epoch, zxid=zxid):
                 self._starts[zxid] = self._proposed_starts[epoch]
                 lost = set(self.txns(self.committed)) - set(self.txns(zxid))
@@ -113,9 +111,12 @@ class Reference:
             self.committed = max(self.committed, peer.database.last_zxid)
 
     def _refuses_replaced_leader(self, event):
-        """Return True if ``event`` reports a leader that really lacks commits, because a later epoch has some."""
-        is_known = isinstance(event, events.HistoryKept) and event.leader in self._terms
-        return is_known and self._terms[event.leader] < zxid_epoch(max(self.txns(self.committed), default=0))
+        """Return True if ``event`` refuses a leader for its old epoch, and a later epoch really was established.
+
+        The docstring of ``REPORT_AFTER_S`` in ``peer/history_guard.py`` states this limit.
+        """
+        found = isinstance(event, events.HistoryKept) and re.search(r"it leads epoch (\d+)", event.reason)
+        return bool(found) and int(found[1]) < zxid_epoch(max(self._starts, default=0))
 
 
 def _apply(txn, state):
