@@ -237,7 +237,9 @@ class CommandAudit:
         changes, notes = await self._query(kind="changes", below=True, count=0)
         if not any("never have been committed: the files" in note for note in notes):
             for change in changes:
-                is_committed = int(change["zxid"], 16) in self._history or change["path"] in SPECIAL
+                # The changes in a gap get the zxid of the next snapshot, which may be the start of an epoch.
+                txns = self._reference.txns(int(change["zxid"], 16))
+                is_committed = set(txns) <= set(self._history) or change["path"] in SPECIAL
                 assert is_committed, f"history lists the uncommitted write {change['zxid']}, with the notes {notes}"
 
     async def _rebuild_tree(self, zxid):
