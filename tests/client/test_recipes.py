@@ -403,7 +403,7 @@ def test_held_recipes_survive_leader_crash(backend, place, kind):
         async with anyio.create_task_group() as tasks, HOLDERS[kind](client) as first:
             tasks.start_soon(next_in_line)
             await anyio.to_thread.run_sync(place.lose_the_leader)
-            await client.sync()
+            await client.retry(client.sync)  # A slow election closes the connection.
             assert not tokens
         assert first.token < tokens[0]
 
@@ -444,7 +444,7 @@ def test_barriers_survive_leader_crash(backend, place):
             for _ in range(2):
                 tasks.start_soon(meet)
             await anyio.to_thread.run_sync(place.lose_the_leader)
-            await client.sync()
+            await client.retry(client.sync)  # A slow election closes the connection.
             assert order == []
             await barrier.open()
         assert order == ["in", "in", "out", "out"]
