@@ -356,12 +356,14 @@ def test_10_000_operations_with_1_000_reconnects_leak_nothing(backend, zookeeper
 
     def resources():
         gc.collect()
-        kinds = Counter(type(each).__name__ for each in gc.get_objects())
+        # Count only what survived the collection, because the server's thread may have read a batch of its log since.
+        objects = gc.get_objects(generation=2)
+        kinds = Counter(type(each).__name__ for each in objects)
         # Trio keeps up to a thousand finished cancel scopes in its heap of deadlines, each in a tuple.
         kinds["tuple"] -= kinds.pop("CancelScope", 0)
         del kinds["CancelReason"]
         # asyncio keeps about a hundred cancelled timers in its heap, each with a context.
-        cancelled = sum(type(each) is asyncio.TimerHandle and each.cancelled() for each in gc.get_objects())
+        cancelled = sum(type(each) is asyncio.TimerHandle and each.cancelled() for each in objects)
         kinds.subtract(TimerHandle=cancelled, Context=cancelled)
         return kinds + Counter(descriptors=len(list(Path("/dev/fd").iterdir())))
 
