@@ -1,7 +1,13 @@
-"""An ensemble with TLS and passwords is upgraded from the previous release, while its clients write and hold locks."""
+"""A secured ensemble is upgraded from the previous release, while clients write and hold locks, and backups run."""
 
+import os
 import re
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
+from tempfile import mkdtemp
 
 import pytest
 
@@ -21,7 +27,8 @@ from tests.compatibility.interop.credentials.passwords import (
     set_peer_passwords,
 )
 from tests.kit.earlier_versions import COMMITS, extract_source
-from tests.kit.launcher import REPOSITORY
+from tests.kit.launcher import MODULE, REPOSITORY, WITHIN_S, checkout_variables
+from trioquorum.tools.backup import archive
 
 pytestmark = [pytest.mark.interop, pytest.mark.realtime, pytest.mark.nightly]
 
@@ -32,6 +39,25 @@ PREVIOUS = next(version for version in COMMITS if version != CURRENT)
 def running_versions(deployment):
     _, output, _ = deployment.status()
     return re.findall(r"trioquorum (\d+\.\d+\.\d+)", output)
+
+
+def back_up(deployment):
+    """Run ``backup`` of the deployment's version, and assert that it contains every write acknowledged before."""
+    acknowledged = {path for writer in deployment.writers for path in list(writer.acknowledged)}
+    folder, source = Path(mkdtemp(dir=deployment.directory)), deployment.source
+    command = [sys.executable, *MODULE, "backup", folder, "--ensemble", deployment.ensemble]
+    subprocess.run(command, env=os.environ | checkout_variables(source), cwd=source, timeout=WITHIN_S, check=True)
+    _, tree = archive.read(folder)
+    assert acknowledged <= tree.nodes.keys()
+
+
+def roll_during_backups(deployment):
+    """Do a rolling restart, and take one backup after another until it has finished."""
+    with ThreadPoolExecutor(1) as pool:
+        roll = pool.submit(deployment.roll)
+        while not roll.done():
+            back_up(deployment)
+        roll.result()
 
 
 def set_passwords(deployment, first, second=None):
@@ -78,7 +104,7 @@ def test_upgrade_rollback_and_new_credentials_keep_writes_and_locks(tmp_path, tm
 
         for version in (CURRENT, PREVIOUS, CURRENT):
             deployment.source = sources[version]
-            deployment.roll()
+            roll_during_backups(deployment)
             assert running_versions(deployment) == [version] * len(IDS)
 
         new_certificates = replace_ca(deployment, login, old_ca, new_ca)
