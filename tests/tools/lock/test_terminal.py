@@ -73,6 +73,7 @@ def test_caller_that_uses_the_terminal_does_not_stop_the_wrapper(terminal, wrapp
 
 @pytest.mark.parametrize("use", TERMINAL_USES)
 def test_pager_gets_the_terminal_back_after_a_prompt(terminal, use):
+    """On a busy machine, this sometimes meets the limit that ``Watchdog._resume_wrapper`` describes, and times out."""
     pager = f'read line; {TERMINAL_USES[use]}; echo "pager $line $key"; exec cat'
     terminal.type(f"{terminal.command_line('read it; echo $it; exec sleep 100')} | sh -c '{pager}'\nsecret\nq\n")
     assert "Stopped" not in terminal.expect("pager secret q")

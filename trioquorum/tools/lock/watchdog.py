@@ -275,7 +275,11 @@ class Watchdog:
         return not is_pending and b"\nState:\tT" not in read_proc(str(self._relay), "status")
 
     def _resume_wrapper(self) -> None:
-        """Continue a wrapper that may have stopped with the command, so that it renews or releases the lock."""
+        """Continue a wrapper that may have stopped with the command, so that it renews or releases the lock.
+
+        SIGCONT discards a pending SIGTTIN or SIGTTOU. If a pager uses the terminal at this very moment, as it can when
+        the answer to the command's prompt was typed ahead, the wrapper misses that, and the pager stays stopped.
+        """
         if self._is_suspended and not self._is_aborted and os.getppid() == self._wrapper:
             signal_process(self._wrapper, signal.SIGCONT)
         self._is_suspended = False
