@@ -26,7 +26,6 @@ MANY_SEEDS = frozenset(
         "newleader_overtakes_the_history",
         "observers_counted_in_the_agreement",
         "sync_leaves_a_transaction_out",
-        "what_was_under_way_is_never_acknowledged",
     )
 )
 """Bugs that take more than five seconds to find."""

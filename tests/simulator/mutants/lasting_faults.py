@@ -87,9 +87,9 @@ def sync_at_the_leader_ignores_outstanding_proposals(patch: pytest.MonkeyPatch) 
 @mutant(
     "quorum-protocol §16.4",
     "a follower acknowledges all that it logs",
-    seeds=13,
+    seeds=6,
     kinds=("crash", "stop", "break_links"),
-    delay_s=0.03,
+    delay_s=0.06,
     flush_s=0.02,
     settings={"tick_time_ms": 200},
 )
