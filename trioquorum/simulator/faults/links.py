@@ -34,7 +34,7 @@ HIGHEST_ID_SHARE: Final = 0.7
 """Fraction of faults that hit the voter with the highest id, which wins among equal histories."""
 
 FAILED_TERMS: Final = 3
-"""Number of terms that may time out before writes continue (failover.md, When does failover take longer?)."""
+"""Number of terms that may time out before writes continue (limits.md, Slow failover and lost locks)."""
 
 
 async def blocked_port(nemesis: Nemesis, fault: Fault) -> None:
