@@ -59,6 +59,9 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
 
         wait_until("status shows the ports", matches)
 
+    def find_remedies():
+        return re.findall(r"members --add '(.*?)'", run("status", "--json", *where)[1])
+
     with ServerGroup({i: Server(tmp_path / f"log{i}", secure[i]) for i in (1, 2)}) as group:
         start(1)
         start(2)
@@ -75,7 +78,7 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
         wait_until("the restart repeats the warning", lambda: group.servers[2].output().count(warning) == 2)
         wait_for_status(warns=True)
 
-        remedy = re.findall(r"members --add '(.*?)'", run("status", "--json", *where)[1])[0]
+        remedy = wait_until("status shows the remedy", find_remedies)[0]
         assert remedy == f"server.2=127.0.0.1:{quorum[2]}:{election[2]}:participant;;127.0.0.1:{secure[2]}"
         add(remedy)
         wait_for_status(warns=False)
