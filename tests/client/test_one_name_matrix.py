@@ -1,5 +1,7 @@
 """A client with one host name for all servers reaches slow servers, leaves faulty ones, and adds no load."""
 
+import random
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -8,7 +10,9 @@ import trio
 from tests.client.one_name_model import NAME, ROWS, Network, Row, open_network, run_case
 from tests.kit.samples import sample
 from trioquorum.client import State, connect_tcp
+from trioquorum.client.recipes import Lock
 from trioquorum.config.settings import Settings
+from trioquorum.errors import TrioquorumError
 
 FAST_S = 0.1
 CLIENTS = 100
@@ -70,6 +74,39 @@ async def test_read_only_client_leaves_frozen_servers_for_one_without_a_quorum(c
         await trio.sleep(30)
         async with connect_tcp(NAME, read_only=True, connect_timeout_ms=connect_timeout_ms) as client:
             assert client.state is State.CONNECTED_READ_ONLY
+
+
+class BalancedNetwork(Network):
+    """Each address is a load balancer. It passes a connection to the next of ``chosen``, or to a random server."""
+
+    chosen, choices = (), None
+
+    async def connect(self, _, port):
+        return await super().connect(self.chosen.pop() if self.chosen else self.choices.choice(self.addresses), port)
+
+
+async def survives_a_frozen_server(network, user, seed):
+    """Return whether a client connects, or keeps its lock, after the balancer has passed it to a frozen server."""
+    frozen = network.addresses[0]
+    network.faults, network.chosen, network.choices = {}, [frozen, frozen], random.Random(seed)
+    with suppress(TrioquorumError):
+        if user == "command":
+            network.faults, network.chosen = {frozen: "f"}, [frozen]
+            async with connect_tcp(NAME, connect_timeout_ms=5_000):
+                return True
+        async with connect_tcp(NAME) as client, Lock(client, f"/{seed}") as handle:
+            network.faults = {frozen: "f"}
+            await trio.sleep(10)
+            return not handle.lost
+    return False
+
+
+@pytest.mark.parametrize("count", sample([3, 5], long=[3]))
+@pytest.mark.parametrize("user", ["command", "holder"])
+async def test_client_leaves_a_frozen_server_behind_a_load_balancer(user, count, autojump_clock):
+    """Every attempt can reach the frozen server again. With three servers, 78 to 92 % of the runs succeed on 0.8.0."""
+    async with open_network(count, BalancedNetwork) as network:
+        assert sum([await survives_a_frozen_server(network, user, seed) for seed in range(40)]) >= 28
 
 
 class OverloadedNetwork(Network):

@@ -8,6 +8,10 @@ a witness answers, and its own server then fails to answer the same probe in a c
 The client spends at most a second on a dead address, provided that the next server answers the probe within 0.1
 seconds.
 
+An address of the only host name may be a load balancer, which passes each connection to another server. One answer
+then says little about the attempt's server. Such an address gets several probes, and is also its own witness, because
+the probe of another witness may reach the dead server too.
+
 The probes have these limits:
 
 - A healthy server that pauses for almost a second at a time, or is much further away than the next one, is taken for
@@ -31,7 +35,7 @@ from typing import Final
 
 import anyio
 
-from trioquorum.client.probes import Dial, is_responsive, query_served_zxid
+from trioquorum.client.probes import PROBE_TIMEOUT_MS, Dial, is_responsive, query_served_zxid
 
 PROBE_DELAY_S: Final = 0.5
 SHORT_ATTEMPT_S: Final = 0.8
@@ -45,6 +49,12 @@ SHORT_ATTEMPTS_IN_A_ROW: Final = 2
 
 While a lease is running out, that attempt is shortened too as soon as a witness has a leader.
 """
+
+BALANCER_PROBES_MAX: Final = 8
+"""If a load balancer chooses among three servers at random, this many probes miss a dead one in 4 % of the cases."""
+
+PROMPT_PROBES_S: Final = 0.05
+"""Probes are repeated only for this long, so a busy or distant server gets no repetition."""
 
 TIMER_LAG_S_MAX: Final = 0.05
 """A timer that is later than this shows that the client's own process is slow. Probes would only add to its load."""
@@ -79,16 +89,24 @@ async def wait_for_leader(attempt: anyio.CancelScope, witness: Dial) -> None:
         await wait_until_probe_due()
 
 
-async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial) -> None:
+async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial, probes_max: int) -> None:
     """Time out the late ``attempt`` if ``witness`` answers a probe and ``server`` is silent.
 
-    An attempt without a deadline has completed its handshake, and is left alone.
+    While ``server`` answers promptly, it gets up to ``probes_max`` probes. It can be its own witness, but only with a
+    prompt answer. An attempt without a deadline has completed its handshake, and is left alone.
     """
     began = anyio.current_time()
-    if attempt.deadline == math.inf or not await is_responsive(witness) or attempt.deadline == math.inf:
+    timeout_s = PROMPT_PROBES_S if witness is server else PROBE_TIMEOUT_MS / 1000
+    if attempt.deadline == math.inf or not await is_responsive(witness, timeout_s):
         return
     witness_s = anyio.current_time() - began
-    with anyio.move_on_after(max(SHORT_ATTEMPT_S - PROBE_DELAY_S - witness_s, RESPONSE_MARGIN * witness_s)) as probe:
-        await is_responsive(server, timeout_s=math.inf)
-    if probe.cancelled_caught and attempt.deadline < math.inf:
-        attempt.deadline = anyio.current_time()
+    timeout_s = max(SHORT_ATTEMPT_S - PROBE_DELAY_S - witness_s, RESPONSE_MARGIN * witness_s)
+    for _ in range(probes_max):
+        if attempt.deadline == math.inf:
+            return
+        with anyio.move_on_after(timeout_s) as probe:
+            if not await is_responsive(server, math.inf) or anyio.current_time() > began + witness_s + PROMPT_PROBES_S:
+                return
+        if probe.cancelled_caught and attempt.deadline < math.inf:
+            attempt.deadline = anyio.current_time()
+            return
