@@ -8,10 +8,6 @@ a witness answers, and its own server then fails to answer the same probe in a c
 The client spends at most a second on a dead address, provided that the next server answers the probe within 0.1
 seconds.
 
-An address of the only host name may be a load balancer, which passes each connection to another server. One answer
-then says little about the attempt's server. Such an address gets several probes, and is also its own witness, because
-the probe of another witness may reach the dead server too.
-
 The probes have these limits:
 
 - A healthy server that pauses for almost a second at a time, or is much further away than the next one, is taken for
@@ -89,7 +85,7 @@ async def wait_for_leader(attempt: anyio.CancelScope, witness: Dial) -> None:
         await wait_until_probe_due()
 
 
-async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial, probes_max: int) -> None:
+async def end_if_dead(attempt: anyio.CancelScope, server: Dial, witness: Dial, probes_max: int = 1) -> None:
     """Time out the late ``attempt`` if ``witness`` answers a probe and ``server`` is silent.
 
     While ``server`` answers promptly, it gets up to ``probes_max`` probes. It can be its own witness, but only with a
