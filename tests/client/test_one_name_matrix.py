@@ -101,12 +101,21 @@ async def survives_a_frozen_server(network, user, seed):
     return False
 
 
-@pytest.mark.parametrize("count", sample([3, 5], long=[3]))
-@pytest.mark.parametrize("user", ["command", "holder"])
-async def test_client_leaves_a_frozen_server_behind_a_load_balancer(user, count, autojump_clock):
-    """Every attempt can reach the frozen server again. With three servers, 78 to 92 % of the runs succeed on 0.8.0."""
-    async with open_network(count, BalancedNetwork) as network:
-        assert sum([await survives_a_frozen_server(network, user, seed) for seed in range(40)]) >= 28
+@pytest.mark.parametrize("user", sample(["command", "holder"]))
+async def test_client_leaves_a_frozen_server_behind_a_load_balancer(user, autojump_clock):
+    """Every attempt can reach the frozen server again. With single probes, only half of the runs would succeed."""
+    async with open_network(5, BalancedNetwork) as network:
+        assert sum([await survives_a_frozen_server(network, user, seed) for seed in range(40)]) >= 32
+
+
+async def test_frozen_server_behind_a_load_balancer_ends_no_attempt_within_its_share(autojump_clock):
+    async with open_network(3, BalancedNetwork) as network:
+        network.degrade(Row("command", "fhh", "disk"), 1.5)
+        for seed in range(10):
+            network.chosen = 3 * [network.addresses[1]]  # for the attempt, and the two probes that every client sends
+            network.choices = random.Random(seed)
+            async with connect_tcp(NAME, connect_timeout_ms=5_000):
+                assert network.requests == seed + 1
 
 
 class OverloadedNetwork(Network):
