@@ -1,6 +1,7 @@
 """Checks at quiescence: abandoned sessions, expiring znodes, znodes that clients leave behind, and links."""
 
 import math
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from trio.testing import MockClock
 from tests.simulator.story import TIMEOUT_MS, A, Story
 from trioquorum.client import State
 from trioquorum.errors import Code, PeerProtocolError
-from trioquorum.events import LearnerSyncing, LinkDown, LinkUp, StateChanged
+from trioquorum.events import Established, LearnerSyncing, LinkDown, LinkUp, PhaseChanged, StateChanged
 from trioquorum.invariants import InvariantViolation
 from trioquorum.simulator.checkers import liveness, sessions
 from trioquorum.simulator.committed_history import CommittedHistory
@@ -156,6 +157,19 @@ async def test_detects_peer_protocol_error() -> None:
     protocol_rules.check()
     protocol_rules.event(1, StateChanged(old="following", new="looking", reason=str(error)))
     with pytest.raises(InvariantViolation, match=r"no protocol errors between peers: .*proposal 0x3 after 0x1"):
+        protocol_rules.check()
+
+
+@pytest.mark.parametrize("progress", ["discovery", "synchronization", "established"])
+def test_refused_leader_is_an_error_unless_the_higher_epoch_ended_during_synchronization(progress) -> None:
+    protocol_rules = ProtocolRules()
+    with protocol_rules.listening():
+        error = PeerProtocolError("leader of epoch 5, but epoch 8 was accepted")
+    protocol_rules.event(1, PhaseChanged(phase="discovery" if progress == "discovery" else "synchronization", epoch=8))
+    if progress == "established":
+        protocol_rules.event(1, Established(role="leader", leader=1, epoch=8, zxid=8 << 32))
+    protocol_rules.event(1, StateChanged(old="following", new="looking", reason=str(error)))
+    with nullcontext() if progress == "synchronization" else pytest.raises(InvariantViolation, match="epoch 8"):
         protocol_rules.check()
 
 

@@ -303,6 +303,7 @@ class ProtocolRules:
         self._links: Counter[tuple[int, int, str]] = Counter()
         self._lost: list[tuple[float, int, events.LinkDown]] = []
         self._needless_snapshots: list[tuple[int, int]] = []
+        self._unfinished_epochs: dict[int, int] = {}  # by peer, from the start of a synchronization until it serves
 
     @contextmanager
     def listening(self) -> Iterator[None]:
@@ -320,9 +321,13 @@ class ProtocolRules:
 
     def event(self, peer: int, event: events.Event) -> None:
         """Record an event of ``peer``."""
-        if isinstance(event, _FAILURE_EVENTS) and event.reason in self._protocol_errors:
+        if isinstance(event, _FAILURE_EVENTS) and self._is_protocol_error(peer, event.reason):
             self._peer_errors.append((peer, event.reason))
-        if isinstance(event, events.PeerStarted):
+        if isinstance(event, events.PhaseChanged) and event.phase == "synchronization":
+            self._unfinished_epochs[peer] = event.epoch
+        elif isinstance(event, events.Established):
+            self._unfinished_epochs.pop(peer, None)
+        elif isinstance(event, events.PeerStarted):
             for link in [it for it in self._links if it[0] == peer]:
                 del self._links[link]
         elif isinstance(event, events.LearnerSyncing):
@@ -333,6 +338,15 @@ class ProtocolRules:
         elif isinstance(event, events.LinkDown):
             self._links[peer, event.peer, event.kind] -= 1
             self._lost.append((trio.current_time(), peer, event))
+
+    def _is_protocol_error(self, peer: int, reason: str) -> bool:
+        """Return whether ``peer`` has given up a link or a role because another peer violated the protocol.
+
+        An interrupted synchronization can raise a peer's epoch while the others keep their leader. The peer must then
+        refuse that leader (quorum-protocol §11), and neither is at fault.
+        """
+        is_expected = reason.endswith(f"but epoch {self._unfinished_epochs.get(peer)} was accepted")
+        return reason in self._protocol_errors and not is_expected
 
     def excuse(self, errors: set[tuple[int, str]]) -> None:
         """Forget the protocol errors that injected faults have caused, each given by its peer and its message."""
