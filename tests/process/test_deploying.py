@@ -27,6 +27,7 @@ pytestmark = pytest.mark.realtime
 
 OPS = Path(__file__).parents[2] / "ops"
 ENTRYPOINT = OPS / "container/entrypoint"
+QUOTED_ENTRYPOINT = shlex.quote(str(ENTRYPOINT))
 
 
 def may_unshare():
@@ -103,7 +104,7 @@ def test_entrypoint_chowns_directories_when_run_as_root():
 def start_from_script(folder, script):
     """Run a manifest's script with the image's two scripts, and a ``trioquorum`` that prints its user and arguments."""
     programs = {
-        "zkServer.sh": ENTRYPOINT.with_name("zkServer.sh").read_text().replace(" /entrypoint", f" {ENTRYPOINT}"),
+        "zkServer.sh": ENTRYPOINT.with_name("zkServer.sh").read_text().replace("/entrypoint", QUOTED_ENTRYPOINT),
         "trioquorum": '#!/bin/sh\necho "$(id -u) $*"\n',
     }
     for name in ("bin", "conf", "other", "data/version-2"):
@@ -136,7 +137,7 @@ def test_script_starts_the_server_with_its_own_files_and_user(tmp_path, script, 
     ("script", "complaint"),
     [
         ("zkServer.sh start-foreground missing.cfg", "missing.cfg does not exist"),
-        (f"{ENTRYPOINT} zkServer.sh start-foreground /missing/zoo.cfg", "/missing/zoo.cfg does not exist"),
+        (f"{QUOTED_ENTRYPOINT} zkServer.sh start-foreground /missing/zoo.cfg", "/missing/zoo.cfg does not exist"),
         ("zkServer.sh --config other start-foreground", "only start-foreground and status"),
         ("zkServer.sh start", "only start-foreground and status"),
     ],
