@@ -11,7 +11,9 @@ from trioquorum.config import Settings
 from trioquorum.errors import PeerProtocolError, RoleEnded
 from trioquorum.events import LearnerLeft, LearnerSyncing, LearnerSyncProgress, StateChanged, SyncProgress
 from trioquorum.limits import Limits
+from trioquorum.peer.learner_master import history_sender
 from trioquorum.server.four_letter import NOT_SERVING
+from trioquorum.simulator.faulty_links import LinkFaults, MtuBlackHole
 from trioquorum.storage import database
 from trioquorum.testing import open_ensemble
 from trioquorum.tools.monitor.status import Target, _status
@@ -106,7 +108,8 @@ async def test_a_learner_that_cannot_gain_on_the_writes_is_dropped_with_the_reas
 
 
 @pytest.mark.slow
-async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(autojump_clock):
+@pytest.mark.parametrize("breaks", [0, 1, 3])
+async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(autojump_clock, breaks):
     network = MemoryNetwork()
     async with open_ensemble(network, settings=settings("SNAP"), limits=Limits(**SMALL)) as ensemble:
         await ensemble.wait_serving()
@@ -115,8 +118,41 @@ async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(au
         await ensemble.stop(2)
         await ensemble.wait_until(partial(events_of, ensemble, StateChanged, 3))
         await ensemble.start(1)
+        for _ in range(breaks):
+            await trio.sleep(5.3)
+            network.break_links("peer1", "peer3")
         await ensemble.wait_serving(1, 3, within_s=60)
-        assert [it.event.mode for it in events_of(ensemble, LearnerSyncing)] == ["SNAP"]
+        assert [it.event.mode for it in events_of(ensemble, LearnerSyncing)] == ["SNAP"] * (1 + breaks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("peers", [3, 5])
+@pytest.mark.parametrize(("start_gap_s", "load_s"), [(0, 0), (3, 0), (0, 10), (3, 10)])
+async def test_a_new_leader_whose_snapshots_never_arrive_is_replaced(
+    autojump_clock, monkeypatch, peers, start_gap_s, load_s
+):
+    """Each retry fills the link's buffer, and begins before the leader's timeout for the last transfer expires."""
+    faults, snapshots = LinkFaults(), Settings(force_snapshot_sync=True)
+    async with open_ensemble(MemoryNetwork(), peers=peers, settings=snapshots, start=False) as ensemble:
+        faults.install(ensemble)
+        for peer in ensemble.peers:
+            await ensemble.start(peer)
+        await ensemble.wait_serving()
+        async with ensemble.client(peers) as client:
+            await client.create("/large", VALUE)
+        await assert_all_equal(ensemble)
+        if load_s:
+            tree = ensemble.peers[peers].database.tree
+            monkeypatch.setattr(history_sender, "LOAD_BYTES_PER_S", tree.estimated_bytes / load_s)
+        for peer in ensemble.peers:
+            await ensemble.crash(peer)
+        with faults.apply(MtuBlackHole(peers, 1500)):
+            for peer in sorted(ensemble.peers, reverse=True):
+                await ensemble.start(peer)
+                await trio.sleep(start_gap_s)
+            # It can win a second term. In each, a follower may join after initLimit, and then has initLimit again.
+            within_s = 2 * (2 * 20 + load_s)
+            assert await ensemble.wait_serving(*range(1, peers), within_s=within_s) != peers
 
 
 @pytest.mark.slow

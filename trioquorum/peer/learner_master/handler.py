@@ -19,6 +19,7 @@ late ACK on the old link false. So the newest link wins, and the old one stops a
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -121,6 +122,7 @@ class LearnerHandler:
         self.owner = object()
         self._handshake = LearnerHandshake()
         self._throttle: SyncThrottle | None = None  # set while this learner is synchronizing
+        self._progress_counts_from = -math.inf  # see ``sync_deadline``
         self._reason = "the role ended"
         self._scope = trio.CancelScope()
 
@@ -306,11 +308,21 @@ class LearnerHandler:
                 reason="" if plan.reason is None else plan.reason.value,
             )
         )
+        if (self.sid, plan.mode) in self._port.transfers:
+            self._progress_counts_from = trio.current_time() + master.context.timeouts.tick_s
+        elif self.participant:
+            self._port.transfers.add((self.sid, plan.mode))
         await self.history.send_plan(plan)
 
     @property
     def sync_deadline(self) -> float:
-        """The time until which a learner that is receiving a snapshot counts as making progress."""
+        """The time until which a learner that is receiving a snapshot counts as making progress.
+
+        A link accepts data until its buffers are full, even if nothing arrives. A repeated transfer therefore counts
+        only if it still makes progress after its first tick. Otherwise retries keep a new leader waiting for ever.
+        """
+        if self.history.progress_at < self._progress_counts_from:
+            return -math.inf
         return self.history.progress_at + self._master.context.timeouts.init_limit_s + self.history.grace_s
 
     def begin_sync(self, throttle: SyncThrottle, plan: SyncPlan) -> None:
@@ -374,6 +386,8 @@ class LearnerPort:
         self.handlers: dict[int, LearnerHandler] = {}
         self.departures = trio.lowlevel.ParkingLot()
         self.epoch_too_low = trio.Event()
+        self.transfers: set[tuple[int, str]] = set()
+        """The follower and the mode of every history transfer that has begun."""
         self.locked_out_epoch = 0
         """The highest acceptedEpoch of a member that could not join this epoch."""
         self.on_serving: Callable[[LearnerHandler], None] = lambda _: None
