@@ -1,6 +1,7 @@
 """A learner joins at the first attempt, however long its history takes and however much is written meanwhile."""
 
 import weakref
+from contextlib import asynccontextmanager
 from functools import partial
 
 import pytest
@@ -108,8 +109,7 @@ async def test_a_learner_that_cannot_gain_on_the_writes_is_dropped_with_the_reas
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("breaks", [0, 1, 3])
-async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(autojump_clock, breaks):
+async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(autojump_clock):
     network = MemoryNetwork()
     async with open_ensemble(network, settings=settings("SNAP"), limits=Limits(**SMALL)) as ensemble:
         await ensemble.wait_serving()
@@ -118,34 +118,106 @@ async def test_a_new_leader_waits_for_the_slow_snapshot_that_its_quorum_needs(au
         await ensemble.stop(2)
         await ensemble.wait_until(partial(events_of, ensemble, StateChanged, 3))
         await ensemble.start(1)
-        for _ in range(breaks):
-            await trio.sleep(5.3)
-            network.break_links("peer1", "peer3")
         await ensemble.wait_serving(1, 3, within_s=60)
-        assert [it.event.mode for it in events_of(ensemble, LearnerSyncing)] == ["SNAP"] * (1 + breaks)
+        assert [it.event.mode for it in events_of(ensemble, LearnerSyncing)] == ["SNAP"]
+
+
+@asynccontextmanager
+async def open_crashed_ensemble(network, faults, *, peers, znodes):
+    """Open an ensemble whose peers have equal data and have all crashed. Every follower will be sent a snapshot."""
+    snapshots, limits = Settings(force_snapshot_sync=True), Limits(snapshot_chunk_bytes=4000)
+    async with open_ensemble(network, peers=peers, settings=snapshots, limits=limits, start=False) as ensemble:
+        faults.install(ensemble)
+        await ensemble.start(*ensemble.peers)
+        await ensemble.wait_serving()
+        async with ensemble.client(peers) as client:
+            for number in range(znodes):
+                await client.create(f"/{number}", VALUE)
+        await assert_all_equal(ensemble)
+        for peer in ensemble.peers:
+            await ensemble.crash(peer)
+        ensemble.trace.clear()
+        yield ensemble
+
+
+def expect_load_time(monkeypatch, znodes, load_s):
+    monkeypatch.setattr(history_sender, "LOAD_BYTES_PER_S", znodes * len(VALUE) / load_s)
+
+
+def assert_retry_in_one_term(ensemble):
+    assert [it.event.new for it in events_of(ensemble, StateChanged, 3)].count("leading") == 1
+    assert [it.event.learner for it in events_of(ensemble, LearnerSyncing)].count(2) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reset_at_s", [5, 18.5, 25])
+async def test_a_new_leader_keeps_its_term_if_slow_snapshots_are_interrupted(autojump_clock, reset_at_s):
+    network = MemoryNetwork()
+    async with open_crashed_ensemble(network, LinkFaults(), peers=3, znodes=300) as ensemble:
+        for follower in ("peer1", "peer2"):
+            network.bandwidth("peer3", follower, LINK_BYTES_PER_S)
+        await ensemble.start(3, 2, 1)
+        await trio.sleep(reset_at_s)
+        for follower in ("peer1", "peer2"):
+            network.break_links("peer3", follower)
+            await trio.sleep(1)
+        await ensemble.wait_serving(within_s=60)
+        assert_retry_in_one_term(ensemble)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restart_at_s", [2, 22, 40])
+async def test_a_new_leader_keeps_its_term_if_followers_restart_while_they_load(
+    autojump_clock, monkeypatch, restart_at_s
+):
+    install = database.Database._install
+
+    async def install_slowly(*args, **kwargs):
+        await trio.sleep(45)
+        return await install(*args, **kwargs)
+
+    async with open_crashed_ensemble(MemoryNetwork(), LinkFaults(), peers=3, znodes=20) as ensemble:
+        expect_load_time(monkeypatch, znodes=20, load_s=45)
+        monkeypatch.setattr(database.Database, "_install", install_slowly)
+        await ensemble.start(3, 2, 1)
+        await trio.sleep(restart_at_s)
+        for follower in (1, 2):
+            await ensemble.crash(follower)
+            await ensemble.start(follower)
+            await trio.sleep(1)
+        await ensemble.wait_serving(within_s=60)
+        assert_retry_in_one_term(ensemble)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start_gap_s", [1.5, 5])
+async def test_a_new_leader_keeps_its_term_if_a_stalled_snapshot_arrives_on_its_retry(autojump_clock, start_gap_s):
+    """With the shorter gap, the leader's timeout expires during the first tick of the retry."""
+    network, faults = MemoryNetwork(), LinkFaults()
+    async with open_crashed_ensemble(network, faults, peers=3, znodes=300) as ensemble:
+        network.bandwidth("peer3", "peer2", LINK_BYTES_PER_S)
+        with faults.apply(MtuBlackHole(1, 1500)):
+            with faults.apply(MtuBlackHole(2, 1500)):
+                await ensemble.start(3, 2)
+                await ensemble.wait_until(partial(events_of, ensemble, LearnerSyncing))
+                await trio.sleep(start_gap_s)
+                await ensemble.start(1)
+                await ensemble.wait_until(partial(events_of, ensemble, LearnerLeft), 30)
+            await ensemble.wait_serving(2, 3, within_s=60)
+        assert_retry_in_one_term(ensemble)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 5])
-@pytest.mark.parametrize(("start_gap_s", "load_s"), [(0, 0), (3, 0), (0, 10), (3, 10)])
+@pytest.mark.parametrize("start_gap_s", [0, 3])
+@pytest.mark.parametrize(("znodes", "load_s"), [(1, 0.1), (20, 0.1), (20, 10)])
 async def test_a_new_leader_whose_snapshots_never_arrive_is_replaced(
-    autojump_clock, monkeypatch, peers, start_gap_s, load_s
+    autojump_clock, monkeypatch, peers, start_gap_s, znodes, load_s
 ):
-    """Each retry fills the link's buffer, and begins before the leader's timeout for the last transfer expires."""
-    faults, snapshots = LinkFaults(), Settings(force_snapshot_sync=True)
-    async with open_ensemble(MemoryNetwork(), peers=peers, settings=snapshots, start=False) as ensemble:
-        faults.install(ensemble)
-        for peer in ensemble.peers:
-            await ensemble.start(peer)
-        await ensemble.wait_serving()
-        async with ensemble.client(peers) as client:
-            await client.create("/large", VALUE)
-        await assert_all_equal(ensemble)
-        if load_s:
-            tree = ensemble.peers[peers].database.tree
-            monkeypatch.setattr(history_sender, "LOAD_BYTES_PER_S", tree.estimated_bytes / load_s)
-        for peer in ensemble.peers:
-            await ensemble.crash(peer)
+    """Each retry begins before the leader's timeout for the last one expires. One znode fits into the link's buffer."""
+    faults = LinkFaults()
+    async with open_crashed_ensemble(MemoryNetwork(), faults, peers=peers, znodes=znodes) as ensemble:
+        expect_load_time(monkeypatch, znodes, load_s)
         with faults.apply(MtuBlackHole(peers, 1500)):
             for peer in sorted(ensemble.peers, reverse=True):
                 await ensemble.start(peer)

@@ -141,6 +141,9 @@ class LearnerHandler:
             await self._link.aclose()
 
     def _leave(self) -> None:
+        timeouts = self._master.context.timeouts
+        if self._throttle is not None and self.history.has_stalled(timeouts.init_limit_s - timeouts.tick_s):
+            self._port.stalled_learners.add(self.sid)
         self._end_sync()
         events = self._master.context.events
         self._port.introduced(self)
@@ -308,21 +311,20 @@ class LearnerHandler:
                 reason="" if plan.reason is None else plan.reason.value,
             )
         )
-        if (self.sid, plan.mode) in self._port.transfers:
+        if self.sid in self._port.stalled_learners:
             self._progress_counts_from = trio.current_time() + master.context.timeouts.tick_s
-        elif self.participant:
-            self._port.transfers.add((self.sid, plan.mode))
         await self.history.send_plan(plan)
 
     @property
     def sync_deadline(self) -> float:
         """The time until which a learner that is receiving a snapshot counts as making progress.
 
-        A link accepts data until its buffers are full, even if nothing arrives. A repeated transfer therefore counts
-        only if it still makes progress after its first tick. Otherwise retries keep a new leader waiting for ever.
+        A link accepts data until its buffers are full, even if nothing arrives. After a stalled transfer, a retry
+        therefore counts only if it still makes progress after its first tick. Otherwise retries keep a new leader
+        waiting for ever. A retry that fits into the buffers and then arrives slowly can cost the leader its term.
         """
         if self.history.progress_at < self._progress_counts_from:
-            return -math.inf
+            return self._progress_counts_from
         return self.history.progress_at + self._master.context.timeouts.init_limit_s + self.history.grace_s
 
     def begin_sync(self, throttle: SyncThrottle, plan: SyncPlan) -> None:
@@ -386,8 +388,8 @@ class LearnerPort:
         self.handlers: dict[int, LearnerHandler] = {}
         self.departures = trio.lowlevel.ParkingLot()
         self.epoch_too_low = trio.Event()
-        self.transfers: set[tuple[int, str]] = set()
-        """The follower and the mode of every history transfer that has begun."""
+        self.stalled_learners: set[int] = set()
+        """The learners whose link has ended after their synchronization had stalled for almost initLimit."""
         self.locked_out_epoch = 0
         """The highest acceptedEpoch of a member that could not join this epoch."""
         self.on_serving: Callable[[LearnerHandler], None] = lambda _: None

@@ -50,6 +50,7 @@ class HistorySender:
         self._stall_timeout_s = stall_timeout_s
         self._stage = ""
         self._sent_bytes = 0
+        self._is_sending = False
         self._backlog_bytes = math.inf
         self._reported_at = trio.current_time()
 
@@ -90,6 +91,14 @@ class HistorySender:
         self.stalled_passes += self._sent_bytes - before >= self._backlog_bytes
         self._backlog_bytes = self._sent_bytes - before
 
+    def has_stalled(self, silence_s: float) -> bool:
+        """Return whether a transfer that had made progress has made none for ``silence_s``.
+
+        If everything was sent, the time in which the learner may be loading it does not count.
+        """
+        grace_s = 0.0 if self._is_sending else self.grace_s
+        return -math.inf < self.progress_at <= trio.current_time() - silence_s - grace_s
+
     async def _send_records(self, records: list[Record], first: list[QuorumPacket] | None = None) -> None:
         packets = first or []
         for number, (zxid, payload) in enumerate(records, 1):
@@ -116,10 +125,12 @@ class HistorySender:
 
     async def _send(self, frame: bytes) -> None:
         timeout_s = self._stall_timeout_s + self.grace_s
+        self._is_sending = True
         with trio.move_on_after(timeout_s) as timeout:
             await send(self._link, frame)
         if timeout.cancelled_caught:
             raise LinkClosed(f"sending the history made no progress for {timeout_s:.0f} s")
+        self._is_sending = False
         self._sent_bytes += len(frame)
         now = trio.current_time()
         if self._stage != "DIFF":

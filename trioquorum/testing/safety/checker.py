@@ -342,8 +342,8 @@ class ProtocolRules:
     def _is_protocol_error(self, peer: int, reason: str) -> bool:
         """Return whether ``peer`` has given up a link or a role because another peer violated the protocol.
 
-        An interrupted synchronization can raise a peer's epoch while the others keep their leader. The peer must then
-        refuse that leader (quorum-protocol §11), and neither is at fault.
+        An interrupted synchronization can raise a peer's epoch before a paused leader notices that its term is over.
+        The peer must then refuse that leader (quorum-protocol §11), and neither is at fault.
         """
         is_expected = reason.endswith(f"but epoch {self._unfinished_epochs.get(peer)} was accepted")
         return reason in self._protocol_errors and not is_expected
