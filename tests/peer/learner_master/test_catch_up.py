@@ -144,6 +144,16 @@ def expect_load_time(monkeypatch, znodes, load_s):
     monkeypatch.setattr(history_sender, "LOAD_BYTES_PER_S", znodes * len(VALUE) / load_s)
 
 
+def load_slowly(monkeypatch, load_s):
+    install = database.Database._install
+
+    async def install_slowly(*args, **kwargs):
+        await trio.sleep(load_s)
+        return await install(*args, **kwargs)
+
+    monkeypatch.setattr(database.Database, "_install", install_slowly)
+
+
 def assert_retry_in_one_term(ensemble):
     assert [it.event.new for it in events_of(ensemble, StateChanged, 3)].count("leading") == 1
     assert [it.event.learner for it in events_of(ensemble, LearnerSyncing)].count(2) == 2
@@ -170,15 +180,9 @@ async def test_a_new_leader_keeps_its_term_if_slow_snapshots_are_interrupted(aut
 async def test_a_new_leader_keeps_its_term_if_followers_restart_while_they_load(
     autojump_clock, monkeypatch, restart_at_s
 ):
-    install = database.Database._install
-
-    async def install_slowly(*args, **kwargs):
-        await trio.sleep(45)
-        return await install(*args, **kwargs)
-
     async with open_crashed_ensemble(MemoryNetwork(), LinkFaults(), peers=3, znodes=20) as ensemble:
         expect_load_time(monkeypatch, znodes=20, load_s=45)
-        monkeypatch.setattr(database.Database, "_install", install_slowly)
+        load_slowly(monkeypatch, load_s=45)
         await ensemble.start(3, 2, 1)
         await trio.sleep(restart_at_s)
         for follower in (1, 2):
@@ -191,11 +195,18 @@ async def test_a_new_leader_keeps_its_term_if_followers_restart_while_they_load(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start_gap_s", [1.5, 5])
-async def test_a_new_leader_keeps_its_term_if_a_stalled_snapshot_arrives_on_its_retry(autojump_clock, start_gap_s):
+@pytest.mark.parametrize("slow_part", ["link", "load"])
+async def test_a_new_leader_keeps_its_term_if_a_stalled_snapshot_arrives_on_its_retry(
+    autojump_clock, monkeypatch, start_gap_s, slow_part
+):
     """With the shorter gap, the leader's timeout expires during the first tick of the retry."""
     network, faults = MemoryNetwork(), LinkFaults()
     async with open_crashed_ensemble(network, faults, peers=3, znodes=300) as ensemble:
-        network.bandwidth("peer3", "peer2", LINK_BYTES_PER_S)
+        if slow_part == "link":
+            network.bandwidth("peer3", "peer2", LINK_BYTES_PER_S)
+        else:
+            expect_load_time(monkeypatch, znodes=300, load_s=6)
+            load_slowly(monkeypatch, load_s=15)
         with faults.apply(MtuBlackHole(1, 1500)):
             with faults.apply(MtuBlackHole(2, 1500)):
                 await ensemble.start(3, 2)

@@ -320,12 +320,15 @@ class LearnerHandler:
         """The time until which a learner that is receiving a snapshot counts as making progress.
 
         A link accepts data until its buffers are full, even if nothing arrives. After a stalled transfer, a retry
-        therefore counts only if it still makes progress after its first tick. Otherwise retries keep a new leader
-        waiting for ever. A retry that fits into the buffers and then arrives slowly can cost the leader its term.
+        therefore counts only if it still makes progress after its first tick, or if a large tree was sent completely.
+        Otherwise retries keep a new leader waiting for ever. On a link so slow that one chunk takes about a tick, such
+        a retry can cost the leader its term.
         """
-        if self.history.progress_at < self._progress_counts_from:
+        history, timeouts = self.history, self._master.context.timeouts
+        may_be_loading = not history.is_sending and history.grace_s > timeouts.tick_s
+        if history.progress_at < self._progress_counts_from and not may_be_loading:
             return self._progress_counts_from
-        return self.history.progress_at + self._master.context.timeouts.init_limit_s + self.history.grace_s
+        return history.progress_at + timeouts.init_limit_s + history.grace_s
 
     def begin_sync(self, throttle: SyncThrottle, plan: SyncPlan) -> None:
         """Acquire a synchronization slot, held until the learner acknowledges NEWLEADER (§8).

@@ -44,13 +44,13 @@ class HistorySender:
         self.grace_s = 0.0
         self.progress_at = -math.inf
         self.stalled_passes = 0
+        self.is_sending = False
         self._link = link
         self._context = context
         self._sid = sid
         self._stall_timeout_s = stall_timeout_s
         self._stage = ""
         self._sent_bytes = 0
-        self._is_sending = False
         self._backlog_bytes = math.inf
         self._reported_at = trio.current_time()
 
@@ -96,7 +96,7 @@ class HistorySender:
 
         If everything was sent, the time in which the learner may be loading it does not count.
         """
-        grace_s = 0.0 if self._is_sending else self.grace_s
+        grace_s = 0.0 if self.is_sending else self.grace_s
         return -math.inf < self.progress_at <= trio.current_time() - silence_s - grace_s
 
     async def _send_records(self, records: list[Record], first: list[QuorumPacket] | None = None) -> None:
@@ -125,12 +125,12 @@ class HistorySender:
 
     async def _send(self, frame: bytes) -> None:
         timeout_s = self._stall_timeout_s + self.grace_s
-        self._is_sending = True
+        self.is_sending = True
         with trio.move_on_after(timeout_s) as timeout:
             await send(self._link, frame)
         if timeout.cancelled_caught:
             raise LinkClosed(f"sending the history made no progress for {timeout_s:.0f} s")
-        self._is_sending = False
+        self.is_sending = False
         self._sent_bytes += len(frame)
         now = trio.current_time()
         if self._stage != "DIFF":
