@@ -321,8 +321,9 @@ class LearnerHandler:
 
         A link accepts data until its buffers are full, even if nothing arrives. After a stalled transfer, a retry
         therefore counts only if it still makes progress after its first tick, or if a large tree was sent completely.
-        Otherwise retries keep a new leader waiting for ever. On a link so slow that one chunk takes about a tick, such
-        a retry can cost the leader its term.
+        Otherwise retries keep a new leader waiting for ever. A healthy retry can still cost the leader its term: if one
+        chunk takes about a tick, if a small tree takes longer than a tick to load, or if the leader's own timeout
+        expires during that first tick.
         """
         history, timeouts = self.history, self._master.context.timeouts
         may_be_loading = not history.is_sending and history.grace_s > timeouts.tick_s
