@@ -14,9 +14,9 @@ from trioquorum.client.four_letter import ServerStatus, read_mntr, read_srvr
             "ZooKeeper 3.8.0",
         ),
         (
-            "Zookeeper version: 3.9.0-trioquorum-0.1.0, built on 2026\r\nZxid: 0x1\r\nMode: read-only\r\n",
-            ServerStatus(version=(3, 9, 0), build="0.1.0", role="read-only", zxid=1),
-            "trioquorum 0.1.0",
+            "Zookeeper version: 3.9.0-trioquorum-0.10.0, built on 2026\r\nZxid: 0x1\r\nMode: read-only\r\n",
+            ServerStatus(version=(3, 9, 0), build="0.10.0", role="read-only", zxid=1),
+            "trioquorum 0.10.0",
         ),
         ("HTTP/1.1 400\r\nZxid: -\r\n", ServerStatus(), ""),
     ],

@@ -9,6 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 COMMITS = {
+    "0.9.0": "5257e6c7dd003766c5230ad8271696fe75d182dc",
     "0.8.0": "fad8e20bfb42ad3506e4be70c73b7ba06f64af3b",
     "0.7.0": "87f011d27db433ab861ab797ad074dbabb048958",
     "0.6.0": "f4e320d87209186cb2800a9c3df48e19c33125c6",
