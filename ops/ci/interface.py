@@ -1,8 +1,10 @@
-"""Updates the snapshot of the public interface. ``ops/generate`` runs this script.
+"""Compares the public interface with its snapshot. ``ops/generate`` runs this script.
 
 The snapshot has one line for each Python name, command, option, exit code, fixture, route, configuration key, event and
-metric. A line is ``KIND NAME``, followed by `` :: DETAIL`` if there is more to preserve than the name. Additions are
-written to the snapshot. A removal or an incompatible change is reported, and leaves the snapshot as it is.
+metric. A line is ``KIND NAME``, followed by `` :: DETAIL`` if there is more to preserve than the name.
+
+A recorded name must work in every later version, so additions are written to the snapshot only with
+``--record-additions``. A removal or an incompatible change is reported, and leaves the snapshot as it is.
 """
 
 import argparse
@@ -277,14 +279,22 @@ async def _routes_and_metrics() -> list[str]:
     return lines
 
 
-def main() -> None:
-    """Update the snapshot, or exit with the list of incompatible changes."""
-    lines = current()
-    if found := breaks(SNAPSHOT.read_text("utf-8").splitlines(), lines):
+def update(snapshot: Path, lines: list[str], *, record_additions: bool) -> None:
+    """Write ``lines`` to ``snapshot``, or exit with the list of the changes that must not be recorded."""
+    recorded = snapshot.read_text("utf-8").splitlines()
+    if found := breaks(recorded, lines):
         sys.exit("\n".join(["These changes break programs written against an earlier version:", *found]))
-    SNAPSHOT.write_text("".join(f"{line}\n" for line in lines), "utf-8")
+    if (additions := sorted(set(lines) - set(recorded))) and not record_additions:
+        advice = (
+            "A recorded name must work in every later version. If an accepted issue names all of these, run "
+            "`ops/generate --record-additions`. Otherwise, make them internal."
+        )
+        sys.exit("\n".join(["These additions to the public interface are not recorded:", *additions, advice]))
+    snapshot.write_text("".join(f"{line}\n" for line in lines), "utf-8")
 
 
 if __name__ == "__main__":
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    main()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--record-additions", action="store_true", help="record new names and new parameters")
+    record_additions = parser.parse_args().record_additions
+    update(SNAPSHOT, current(), record_additions=record_additions)

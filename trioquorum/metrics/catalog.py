@@ -6,8 +6,8 @@ To add a metric or a log event:
    ``events.py``; its docstring becomes its description in the manual.
 2. If an event updates the metric, handle the event in ``metrics/collector.py``, and add a case to
    ``tests/admin/test_metric_catalog.py``.
-3. Run ``ops/generate`` to update the reference pages and the recorded interface. Then run ``ops/check --fast``, which
-   reports the tables that still lack an entry.
+3. Run ``ops/generate --record-additions`` to update the reference pages and the recorded interface. Then run
+   ``ops/check --fast``, which reports the tables that still lack an entry.
 """
 
 from typing import Final, NamedTuple

@@ -12,7 +12,7 @@ interface = runpy.run_path(str(Path(__file__).parents[3] / "ops/ci/interface.py"
 def test_interface_matches_the_snapshot():
     pinned, current = interface["SNAPSHOT"].read_text("utf-8").splitlines(), interface["current"]()
     assert interface["breaks"](pinned, current) == []
-    assert sorted(set(current) - set(pinned)) == [], "run ops/generate"
+    assert sorted(set(current) - set(pinned)) == [], "make these internal, or run ops/generate --record-additions"
 
 
 @pytest.mark.parametrize(
@@ -51,3 +51,27 @@ def test_removal_and_new_required_option_are_incompatible():
     assert breaks(old, old[:1]) == ["metric uptime was removed"]
     assert breaks(old, [*old, "option q ls --a :: value required"]) == ["the new option q ls --a is required"]
     assert breaks(old, [*old, "command q cp", "argument q cp 0 :: required", "option q ls --a :: flag optional"]) == []
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [["metric new", "python q.f :: (a)"], ["python q.f :: (a, b=1)"]],
+    ids=["new name", "new parameter"],
+)
+def test_addition_is_recorded_only_with_the_option(lines, tmp_path):
+    (snapshot := tmp_path / "interface.txt").write_text("python q.f :: (a)\n")
+    with pytest.raises(SystemExit, match="ops/generate --record-additions") as refusal:
+        interface["update"](snapshot, lines, record_additions=False)
+    assert lines[0] in str(refusal.value).splitlines()
+    assert snapshot.read_text() == "python q.f :: (a)\n"
+
+    interface["update"](snapshot, lines, record_additions=True)
+    assert snapshot.read_text().splitlines() == lines
+    interface["update"](snapshot, lines, record_additions=False)
+
+
+def test_incompatible_change_is_not_recorded_even_with_the_option(tmp_path):
+    (snapshot := tmp_path / "interface.txt").write_text("metric old\n")
+    with pytest.raises(SystemExit, match="metric old was removed"):
+        interface["update"](snapshot, ["metric new"], record_additions=True)
+    assert snapshot.read_text() == "metric old\n"
