@@ -19,8 +19,8 @@ from anyio.abc import SocketAttribute
 from tests.client.interrupts import Interrupt, trace_lines
 from tests.client.kit import PASSWORD, SESSION, Conversation, reply_frame, stat
 from trioquorum.client import blocking, connect, connector
+from trioquorum.client.connecting.link import RECEIVE_BYTES_MAX
 from trioquorum.client.core import Core, Request, nothing
-from trioquorum.client.link import RECEIVE_BYTES_MAX
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.runtime.direct_stream import DirectStream
 from trioquorum.testing import ZooKeeper

@@ -12,10 +12,11 @@ import pytest
 import trioquorum
 from tests.client.kit import BACKENDS
 from tests.kit.launcher import WITHIN_S, free_ports
-from trioquorum.client import connect_tcp, dns_srv, host_addresses, probes, servers
+from trioquorum.client import connect_tcp
+from trioquorum.client.connecting import dns_srv, host_addresses, probes, servers
+from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
 from trioquorum.client.recipes import Lock
-from trioquorum.client.servers import Server
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.testing import ZooKeeper
 

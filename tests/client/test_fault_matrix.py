@@ -328,7 +328,7 @@ def server():
 @pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), quick=["lock", "put"], long=6))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_lost_reply_at_each_request(backend, name, server, request, monkeypatch):
-    monkeypatch.setattr("trioquorum.client.dialer.RECONNECT_DELAY_MS_MIN", 0)
+    monkeypatch.setattr("trioquorum.client.connecting.dialer.RECONNECT_DELAY_MS_MIN", 0)
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", float("inf"))
     (zookeeper, operator), proxy = server, LossyProxy(server[0].port)
     request.addfinalizer(proxy.close)

@@ -8,10 +8,10 @@ import pytest
 
 from tests.kit.command_line import run
 from trioquorum.client import ConfigError, Kerberos, connect, connect_tcp
+from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
 from trioquorum.client.core import Core
 from trioquorum.client.kerberos import KerberosLogin
-from trioquorum.client.servers import Server
 
 PASSWORD_CLIENT = """
 import sys

@@ -350,7 +350,7 @@ def test_a_program_that_never_leaves_its_block_releases_its_lock_at_exit(zookeep
     "backend", ["asyncio", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("trio", "threads"))]
 )
 def test_10_000_operations_with_1_000_reconnects_leak_nothing(backend, zookeeper, monkeypatch):
-    monkeypatch.setattr("trioquorum.client.dialer.RECONNECT_DELAY_MS_MIN", 0)
+    monkeypatch.setattr("trioquorum.client.connecting.dialer.RECONNECT_DELAY_MS_MIN", 0)
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", 0)
     connects = Counter()
 

@@ -14,7 +14,8 @@ from tests.kit.certificates import Authority
 from tests.kit.relays import SilenceableRelay
 from tests.kit.samples import sample
 from tests.server.tls_server import serving
-from trioquorum.client import blocking, connect_tcp, servers
+from trioquorum.client import blocking, connect_tcp
+from trioquorum.client.connecting import servers
 from trioquorum.client.connector import use_members
 from trioquorum.client.recipes import Lock
 from trioquorum.config.security import TlsSettings
@@ -123,7 +124,7 @@ async def test_holder_keeps_its_lock_when_a_minority_fails(network, tmp_path, ch
 @pytest.mark.slow
 @pytest.mark.parametrize(("lookup_s", "probe_delay_s"), [(0, 0.5), (1.2, 0.5), (0, 600)])
 async def test_new_client_leaves_a_frozen_server(network, monkeypatch, lookup_s, probe_delay_s):
-    monkeypatch.setattr("trioquorum.client.attempts.PROBE_DELAY_S", probe_delay_s)
+    monkeypatch.setattr("trioquorum.client.connecting.attempts.PROBE_DELAY_S", probe_delay_s)
     monkeypatch.setattr("secrets.SystemRandom.shuffle", lambda _, addresses: addresses.sort())
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         network.addresses, network.ports, network.lookup_s = V4[:3], {V4[0]: frozen.getsockname()[1]}, lookup_s
@@ -216,7 +217,7 @@ async def test_server_with_unreachable_networks_is_reached_in_one_attempt(networ
 
 
 async def test_attempt_needs_only_one_lookup(network, monkeypatch):
-    monkeypatch.setattr("trioquorum.client.attempts.PROBE_DELAY_S", 600)
+    monkeypatch.setattr("trioquorum.client.connecting.attempts.PROBE_DELAY_S", 600)
     monkeypatch.setattr(servers, "FIRST_REFRESH_S", 600)
     network.addresses = V4[:3]
     async with connect_tcp(NAME) as client:

@@ -24,9 +24,9 @@ from trioquorum.client import (
     WatchEvent,
     connect_tcp,
 )
+from trioquorum.client.connecting.servers import Server, listed, split_hosts
 from trioquorum.client.connector import use_members
 from trioquorum.client.core import Core
-from trioquorum.client.servers import Server, listed, split_hosts
 from trioquorum.testing import ZooKeeper
 
 

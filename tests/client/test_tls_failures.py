@@ -6,8 +6,8 @@ import pytest
 from tests.kit.certificates import Authority
 from tests.server.tls_server import serving as serving_tls, settings
 from trioquorum.client import blocking, connect_tcp
-from trioquorum.client.probes import closing
-from trioquorum.client.servers import Server
+from trioquorum.client.connecting.probes import closing
+from trioquorum.client.connecting.servers import Server
 from trioquorum.errors import ConfigError
 
 pytestmark = pytest.mark.realtime

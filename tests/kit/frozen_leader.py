@@ -6,8 +6,8 @@ from itertools import pairwise, permutations, product
 import trio
 
 from trioquorum.client import connect
+from trioquorum.client.connecting.servers import Server
 from trioquorum.client.recipes import Lock
-from trioquorum.client.servers import Server
 from trioquorum.errors import RequestFailed, TrioquorumError
 
 HOLDERS = 12

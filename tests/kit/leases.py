@@ -3,7 +3,7 @@
 import trio
 
 from trioquorum.client import connect, recipes
-from trioquorum.client.servers import Server, parse_hosts
+from trioquorum.client.connecting.servers import Server, parse_hosts
 from trioquorum.simulator.history import ClientHistory
 from trioquorum.wire.records import Op
 

@@ -16,11 +16,8 @@ from trioquorum.client.advice import list_parameters_on_mismatch
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.client import CONFIG_NODE as CONFIG_NODE, Client
-from trioquorum.client.core import REQUEST_BYTES_MAX, State
-from trioquorum.client.dns_srv import parse_connect_string
-from trioquorum.client.failures import retry_call
-from trioquorum.client.login import Kerberos, Login, PasswordLogin
-from trioquorum.client.servers import (
+from trioquorum.client.connecting.dns_srv import parse_connect_string
+from trioquorum.client.connecting.servers import (
     Server,
     listed,
     parse_chroot,
@@ -28,6 +25,9 @@ from trioquorum.client.servers import (
     shuffled,
     unsplit,
 )
+from trioquorum.client.core import REQUEST_BYTES_MAX, State
+from trioquorum.client.failures import retry_call
+from trioquorum.client.login import Kerberos, Login, PasswordLogin
 from trioquorum.client.session import Dial, Observer, Session
 from trioquorum.client.tasks import beside
 from trioquorum.client.transaction import OPEN_ACL

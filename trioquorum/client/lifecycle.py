@@ -11,8 +11,8 @@ import anyio
 import anyio.lowlevel
 
 from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.connecting.dialer import Dialer
 from trioquorum.client.core import State, nothing
-from trioquorum.client.dialer import Dialer
 from trioquorum.client.lease import CLOSED
 from trioquorum.client.lease_keeper import LeaseKeeper
 from trioquorum.client.record import lift_refusals

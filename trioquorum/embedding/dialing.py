@@ -15,7 +15,7 @@ from functools import cache
 import anyio
 from anyio.abc import ByteStream
 
-from trioquorum.client.servers import Server
+from trioquorum.client.connecting.servers import Server
 from trioquorum.client.session import Session
 from trioquorum.embedding.addresses import parse_member
 from trioquorum.embedding.host import InstanceHost

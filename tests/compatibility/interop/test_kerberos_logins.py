@@ -463,7 +463,7 @@ def test_new_process_needs_no_kdc_if_any_server_has_a_cached_ticket(servers, kdc
     use_cache(monkeypatch, kind, tmp_path)
     log_in(servers.host(3))
     monkeypatch.setattr(keytab_module, "_KEYTABS", {})
-    monkeypatch.setattr("trioquorum.client.dns_srv.shuffled", list)
+    monkeypatch.setattr("trioquorum.client.connecting.dns_srv.shuffled", list)
     lock = find_keytab()._lock  # The request for the first server's ticket holds it for as long as the KDC hangs.
     with kdc.frozen(), lock, open_client(servers.hosts, session_timeout_ms=4500) as client:
         assert list_identities(client) == [account.principal]

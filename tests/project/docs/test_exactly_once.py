@@ -77,7 +77,7 @@ def add_once(tmp_path):
 
 @pytest.fixture
 def operator(place, monkeypatch):
-    monkeypatch.setattr("trioquorum.client.dialer.RECONNECT_DELAY_MS_MIN", 0)
+    monkeypatch.setattr("trioquorum.client.connecting.dialer.RECONNECT_DELAY_MS_MIN", 0)
     monkeypatch.setattr("trioquorum.client.connector.FIRST_CHECK_S", float("inf"))  # No background requests.
     with Client(place.hosts) as client:
         yield client

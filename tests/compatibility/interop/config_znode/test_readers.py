@@ -28,7 +28,7 @@ READERS = (
 JAVA_SOURCE = Path(__file__).parents[1] / "curator/ConfigReaders.java"
 LIST_SERVERS = """
 import json, sys
-from trioquorum.client.servers import listed
+from trioquorum.client.connecting.servers import listed
 print(json.dumps([listed(text) for text in json.load(sys.stdin)]))
 """
 

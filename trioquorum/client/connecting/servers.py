@@ -16,7 +16,7 @@ from anyio.abc import ByteStream
 from anyio.streams.tls import TLSStream
 
 from trioquorum.client.chroot import Chroot
-from trioquorum.client.host_addresses import REFRESH_AGE_S, FallbackGuard, HostAddresses
+from trioquorum.client.connecting.host_addresses import REFRESH_AGE_S, FallbackGuard, HostAddresses
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import ConfigError
 

@@ -9,8 +9,8 @@ from typing import Final
 import anyio
 from anyio.abc import ByteStream
 
+from trioquorum.client.connecting.servers import Server
 from trioquorum.client.four_letter import read_srvr
-from trioquorum.client.servers import Server
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.wire.client import frame, session_password
 from trioquorum.wire.records import ConnectRequest

@@ -10,8 +10,8 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream
 
+from trioquorum.client.connecting.probes import LINK_ERRORS
 from trioquorum.client.core import Request, State, noop
-from trioquorum.client.probes import LINK_ERRORS
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import background
 from trioquorum.client.transaction import decode_results

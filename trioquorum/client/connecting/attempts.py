@@ -31,7 +31,7 @@ from typing import Final
 
 import anyio
 
-from trioquorum.client.probes import PROBE_TIMEOUT_MS, Dial, is_responsive, query_served_zxid
+from trioquorum.client.connecting.probes import PROBE_TIMEOUT_MS, Dial, is_responsive, query_served_zxid
 
 PROBE_DELAY_S: Final = 0.5
 SHORT_ATTEMPT_S: Final = 0.8

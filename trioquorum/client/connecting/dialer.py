@@ -22,7 +22,9 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import ByteStream, SocketAttribute
 
-from trioquorum.client.attempts import (
+from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.connect_failures import TIMED_OUT, Cause, ConnectFailure, classify_error
+from trioquorum.client.connecting.attempts import (
     BALANCER_PROBES_MAX,
     SHORT_ATTEMPT_S,
     choose_witnesses,
@@ -31,15 +33,19 @@ from trioquorum.client.attempts import (
     wait_for_leader,
     wait_until_probe_due,
 )
-from trioquorum.client.callbacks import LOGGER
-from trioquorum.client.connect_failures import TIMED_OUT, Cause, ConnectFailure, classify_error
+from trioquorum.client.connecting.dns_srv import SrvName
+from trioquorum.client.connecting.host_addresses import FallbackGuard
+from trioquorum.client.connecting.link import Link
+from trioquorum.client.connecting.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
+from trioquorum.client.connecting.rivals import NEW_SESSION_SHARES_MAX, wait_for_better_server
+from trioquorum.client.connecting.servers import (
+    NEXT_ADDRESS_DELAY_S,
+    Server,
+    find_fallback_guard,
+    keep_resolved,
+    unsplit,
+)
 from trioquorum.client.core import Request, State
-from trioquorum.client.dns_srv import SrvName
-from trioquorum.client.host_addresses import FallbackGuard
-from trioquorum.client.link import Link
-from trioquorum.client.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
-from trioquorum.client.rivals import NEW_SESSION_SHARES_MAX, wait_for_better_server
-from trioquorum.client.servers import NEXT_ADDRESS_DELAY_S, Server, find_fallback_guard, keep_resolved, unsplit
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import background
 from trioquorum.errors import LinkClosed

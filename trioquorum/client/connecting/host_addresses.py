@@ -19,7 +19,7 @@ from typing import Final
 import anyio
 
 from trioquorum.client.clock import elapsed_s
-from trioquorum.client.resolver import Lookup, resolve_host, wait_done
+from trioquorum.client.connecting.resolver import Lookup, resolve_host, wait_done
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import LinkClosed
 

@@ -25,9 +25,9 @@ from typing import Final
 
 import anyio
 
-from trioquorum.client.attempts import RESPONSE_MARGIN, SHORT_ATTEMPT_S
-from trioquorum.client.probes import is_responsive, reaches_leader
-from trioquorum.client.servers import Server
+from trioquorum.client.connecting.attempts import RESPONSE_MARGIN, SHORT_ATTEMPT_S
+from trioquorum.client.connecting.probes import is_responsive, reaches_leader
+from trioquorum.client.connecting.servers import Server
 
 OWN_PROBE_TIMEOUT_S_MIN: Final = 0.3
 """A resumed session's first probe is early by this much, so that a cut-off server costs only its share."""

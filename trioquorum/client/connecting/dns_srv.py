@@ -18,8 +18,8 @@ from anyio.abc import ByteStream
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.chroot import Chroot
 from trioquorum.client.clock import elapsed_s
-from trioquorum.client.resolver import Lookup
-from trioquorum.client.servers import Server, parse_chroot, shuffled, split_hosts
+from trioquorum.client.connecting.resolver import Lookup
+from trioquorum.client.connecting.servers import Server, parse_chroot, shuffled, split_hosts
 from trioquorum.errors import ConfigError, ConnectFailed
 
 PREFIX: Final = "dns-srv://"
