@@ -11,7 +11,7 @@ from trioquorum.client import ConfigError, Kerberos, connect, connect_tcp
 from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
 from trioquorum.client.core import Core
-from trioquorum.client.kerberos import KerberosLogin
+from trioquorum.client.login.kerberos import KerberosLogin
 
 PASSWORD_CLIENT = """
 import sys

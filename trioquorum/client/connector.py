@@ -275,7 +275,7 @@ def _validate_default_acl(acl: object) -> tuple[Acl, ...]:
 def _choose_login(sasl: tuple[str, str] | Kerberos | None, dials: Sequence[Dial]) -> Callable[[], Login]:
     """Return a function that creates the login of one client."""
     if isinstance(sasl, Kerberos):
-        from trioquorum.client.kerberos import create_login_factory
+        from trioquorum.client.login.kerberos import create_login_factory
 
         return create_login_factory(sasl.service, dials)
     return Login if sasl is None else partial(PasswordLogin, *sasl)

@@ -32,19 +32,9 @@ from tests.kit.launcher import (
 )
 from tests.kit.samples import sample
 from tests.tools.lock.kit import Wrappers, finish
-from trioquorum.client import (
-    Acl,
-    AuthFailedError,
-    ConnectFailed,
-    Kerberos,
-    Perm,
-    State,
-    connect,
-    connect_tcp,
-    kerberos as kerberos_module,
-    keytab as keytab_module,
-)
+from trioquorum.client import Acl, AuthFailedError, ConnectFailed, Kerberos, Perm, State, connect, connect_tcp
 from trioquorum.client.blocking import Client, Lock
+from trioquorum.client.login import kerberos as kerberos_module, keytab as keytab_module
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long, needs_kdc]
 

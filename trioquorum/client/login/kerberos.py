@@ -30,8 +30,8 @@ from trioquorum.client.connect_failures import AttemptFailed, Cause, ConnectFail
 from trioquorum.client.connecting.dns_srv import SrvName
 from trioquorum.client.connecting.resolver import Lookup, wait_done
 from trioquorum.client.connecting.servers import Server
-from trioquorum.client.keytab import UNKNOWN_SERVER, KeytabFailed, acquire, describe_error, find_code, find_keytab
 from trioquorum.client.login import Login
+from trioquorum.client.login.keytab import UNKNOWN_SERVER, KeytabFailed, acquire, describe_error, find_code, find_keytab
 from trioquorum.errors import ConfigError
 from trioquorum.wire.sasl import NO_SECURITY_LAYER, SaslClient, SaslFailed
 
