@@ -9,8 +9,8 @@ import pytest
 
 from tests.client.kit import run
 from trioquorum.client import SessionExpiredError
-from trioquorum.client.lease import Lease
-from trioquorum.client.loss import Hold
+from trioquorum.client.leases.lease import Lease
+from trioquorum.client.leases.loss import Hold
 from trioquorum.client.recipes import LockHandle
 from trioquorum.client.recipes.places import while_held
 

@@ -20,8 +20,8 @@ from random import Random
 
 import anyio
 
-from trioquorum.client.lease import Lease
-from trioquorum.client.loss import Hold
+from trioquorum.client.leases.lease import Lease
+from trioquorum.client.leases.loss import Hold
 from trioquorum.client.recipes import LockHandle
 from trioquorum.client.recipes.places import while_held
 

@@ -15,7 +15,7 @@ from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
 from trioquorum.client import ConnectionLoss, SessionExpiredError, State, blocking, connect, connect_tcp, session
 from trioquorum.client.core import request_path
-from trioquorum.client.lease import LEASE_SHARE, RENEWAL_FRACTION
+from trioquorum.client.leases.lease import LEASE_SHARE, RENEWAL_FRACTION
 from trioquorum.client.recipes import Lock
 from trioquorum.errors import LocalProtocolError
 from trioquorum.testing import open_ensemble

@@ -7,7 +7,7 @@ import trio
 
 from tests.client.ensembles import simulated
 from trioquorum.client import Acl, Code, Perm, RequestFailed, State, recipes
-from trioquorum.client.lease import Hold, Lease
+from trioquorum.client.leases.lease import Hold, Lease
 from trioquorum.client.recipes import queue_index
 from trioquorum.wire.records import Op
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trioquorum.client.loss import CLOSED, LEASE_EXPIRED, RELEASED, Hold
-from trioquorum.client.ownership import Claim, Phase, find_replacement, select_only, to_exit, to_release
+from trioquorum.client.leases.loss import CLOSED, LEASE_EXPIRED, RELEASED, Hold
+from trioquorum.client.leases.ownership import Claim, Phase, find_replacement, select_only, to_exit, to_release
 
 # Ownership
 

@@ -20,7 +20,8 @@ from tests.client.ensembles import simulated
 from tests.client.worker_threads import SOON_S, abandoned_job, until
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
-from trioquorum.client import SessionExpiredError, TimedOut, blocking, connect_tcp, lifecycle, recipes, record
+from trioquorum.client import SessionExpiredError, TimedOut, blocking, connect_tcp, lifecycle, recipes
+from trioquorum.client.leases import record
 from trioquorum.runtime import workers
 
 realtime = pytest.mark.realtime

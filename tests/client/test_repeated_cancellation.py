@@ -11,8 +11,8 @@ import pytest
 from tests.client.kit import run
 from trioquorum.client import SessionExpiredError
 from trioquorum.client.asyncio_backstop import REPEAT_INTERVAL_S, REPEATS_PER_INTERVAL_MAX
-from trioquorum.client.lease import Lease
-from trioquorum.client.loss import Hold
+from trioquorum.client.leases.lease import Lease
+from trioquorum.client.leases.loss import Hold
 from trioquorum.client.recipes import LockHandle
 from trioquorum.client.recipes.places import while_held
 from trioquorum.client.tasks import cancel_scope

@@ -13,9 +13,9 @@ import anyio.lowlevel
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.connecting.dialer import Dialer
 from trioquorum.client.core import State, nothing
-from trioquorum.client.lease import CLOSED
-from trioquorum.client.lease_keeper import LeaseKeeper
-from trioquorum.client.record import lift_refusals
+from trioquorum.client.leases.lease import CLOSED
+from trioquorum.client.leases.lease_keeper import LeaseKeeper
+from trioquorum.client.leases.record import lift_refusals
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
 from trioquorum.errors import RequestFailed

@@ -9,7 +9,7 @@ import anyio
 
 from trioquorum.client.clock import SessionClock
 from trioquorum.client.core import Core, Decode, Effect, Request
-from trioquorum.client.lease import Lease
+from trioquorum.client.leases.lease import Lease
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.records import Op
 

@@ -16,7 +16,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from trioquorum.client.failures import common_reason, reraise
-from trioquorum.client.loss import HeldLock
+from trioquorum.client.leases.loss import HeldLock
 from trioquorum.runtime.loops import on_trio
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 from trioquorum.client.chroot import NO_CHROOT, Chroot
 from trioquorum.client.core import Decode, error_code, noop, nothing
-from trioquorum.client.loss import Hold
+from trioquorum.client.leases.loss import Hold
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import (
     Acl,

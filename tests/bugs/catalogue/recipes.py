@@ -49,7 +49,7 @@ holder_continues_until_a_server_reports_the_expiry = Bug(  # It cannot reach any
 )
 
 holder_continues_without_a_session = Bug(
-    edit("client.lease:LEASE_SHARE", "0.95", "1000.0"),
+    edit("client.leases.lease:LEASE_SHARE", "0.95", "1000.0"),
     scenario("lock", prepare=long_turns_only),
     scenario("queue", prepare=long_turns_only),
 )
@@ -103,7 +103,7 @@ barrier_does_not_wait_for_the_others = Bug(
     scenario("meetings"),
 )
 
-release_ignores_the_record = Bug(prepend("client.ownership:to_release", "mine = ()"), OWNERSHIP_MODEL)
+release_ignores_the_record = Bug(prepend("client.leases.ownership:to_release", "mine = ()"), OWNERSHIP_MODEL)
 
 release_ignores_the_handle = Bug(
     prepend("client.recipes.claims:Claims._find_claim", "return next(iter(self._held()), None)"), OWNERSHIP_MODEL
@@ -117,5 +117,6 @@ release_ignores_threads = Bug(
 pool_jobs_inherit_locks = Bug(prepend("runtime.parties:Party.is_earlier_job", "return False"), OWNERSHIP_MODEL)
 
 lapsed_lease_counts_as_a_deletion = Bug(
-    edit("client.lease:Lease.lose_holds", "hold.lose(reason)", "hold.lose(reason, is_gone=True)"), OWNERSHIP_MODEL
+    edit("client.leases.lease:Lease.lose_holds", "hold.lose(reason)", "hold.lose(reason, is_gone=True)"),
+    OWNERSHIP_MODEL,
 )

@@ -159,7 +159,7 @@ lease_starts_when_the_reply_arrives = Bug(
 )
 
 lease_lasts_three_session_timeouts = Bug(
-    edit("client.lease:LEASE_SHARE", "0.95", "3.0"),
+    edit("client.leases.lease:LEASE_SHARE", "0.95", "3.0"),
     DirectedPlan(
         directed_plan(fault("cut_client", 2.0, lasts_s=13.0), workloads=("holding",), safety_s=16.0),
         GIVES_UP,

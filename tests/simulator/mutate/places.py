@@ -12,7 +12,13 @@ import msgspec
 
 ROOT: Final = Path(__file__).parents[3]
 
-CORE: Final = ("zab/*.py", "storage/verdict.py", "config/membership.py", "client/loss.py", "client/ownership.py")
+CORE: Final = (
+    "zab/*.py",
+    "storage/verdict.py",
+    "config/membership.py",
+    "client/leases/loss.py",
+    "client/leases/ownership.py",
+)
 """The pure rules on which safety rests, below ``trioquorum/``. Each of their mutants must be caught or explained."""
 
 SERVER: Final = ("zab/*.py", "peer/**/*.py", "pipeline/*.py", "storage/*.py", "tree/*.py")

@@ -1,7 +1,8 @@
 """Blocks of the blocking client that hold a lock or the like, and the code that belongs to them.
 
 A thread cannot be cancelled. Where the async client would cancel a block, its handle is marked as lost instead, with
-the effects that ``client/loss.py`` defines. The session of a closed client stays open until the code leaves the block.
+the effects that ``client/leases/loss.py`` defines. The session of a closed client stays open until the code leaves the
+block.
 
 Code belongs to a block through its context's record, not its thread: pools reuse threads, and frameworks enter and exit
 one block in different threads.
@@ -20,10 +21,10 @@ from typing import Any, Generic, Protocol, TypeVar
 import trio
 
 from trioquorum.client.callbacks import LOGGER, reject_coroutine, require_sync
-from trioquorum.client.loss import CLOSED, RELEASED
-from trioquorum.client.ownership import Claim
+from trioquorum.client.leases.loss import CLOSED, RELEASED
+from trioquorum.client.leases.ownership import Claim
+from trioquorum.client.leases.record import Scope, current_scopes
 from trioquorum.client.recipes.handles import LockHandle, get_hold, held_handles
-from trioquorum.client.record import Scope, current_scopes
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import RequestFailed
 from trioquorum.process.latch import Latch

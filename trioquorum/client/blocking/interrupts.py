@@ -22,7 +22,7 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from trioquorum.client.callbacks import require_sync
-from trioquorum.client.ownership import select_only
+from trioquorum.client.leases.ownership import select_only
 from trioquorum.runtime.parties import is_called_by_with_statement
 
 F = TypeVar("F", bound=Callable[..., Any])

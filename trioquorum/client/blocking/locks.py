@@ -16,13 +16,13 @@ from trioquorum.client.blocking.client import Client
 from trioquorum.client.blocking.interrupts import Activity, ActivityBlock, InterruptSafeContext
 from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.client import Client as AsyncClient
-from trioquorum.client.ownership import Claim, Phase
+from trioquorum.client.leases.ownership import Claim, Phase
+from trioquorum.client.leases.record import current_party, record_attempt
 from trioquorum.client.recipes.claims import Claims, SharedLock
 from trioquorum.client.recipes.handles import LockHandle
 from trioquorum.client.recipes.lockable import Lockable
 from trioquorum.client.recipes.locks import collect_paths
 from trioquorum.client.recipes.waiters import Names
-from trioquorum.client.record import current_party, record_attempt
 from trioquorum.errors import TimedOut
 
 T = TypeVar("T")

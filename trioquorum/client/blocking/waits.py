@@ -12,8 +12,8 @@ from typing import Any
 
 import trio
 
-from trioquorum.client.loss import Hold
-from trioquorum.client.record import Scope
+from trioquorum.client.leases.loss import Hold
+from trioquorum.client.leases.record import Scope
 
 
 class WaitGuard:

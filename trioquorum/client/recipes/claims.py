@@ -1,4 +1,4 @@
-"""Applies the rule of ``client/ownership.py`` to one lock object, of the async or of the blocking client."""
+"""Applies the rule of ``client/leases/ownership.py`` to one lock object, of the async or of the blocking client."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
 from trioquorum.client.callbacks import LOGGER
-from trioquorum.client.ownership import Claim, Phase, find_replacement, to_exit, to_release
+from trioquorum.client.leases.ownership import Claim, Phase, find_replacement, to_exit, to_release
+from trioquorum.client.leases.record import current_party, end_retry_refusals, record_attempt, recorded_attempts
 from trioquorum.client.recipes.handles import LockHandle, get_hold
-from trioquorum.client.record import current_party, end_retry_refusals, record_attempt, recorded_attempts
 
 
 class Tenure(Protocol):

@@ -12,8 +12,8 @@ import anyio.to_thread
 
 from trioquorum.client.callbacks import reject_coroutine, require_sync
 from trioquorum.client.clock import RESUME_POLL_S, elapsed_s
-from trioquorum.client.loss import RELEASED, Hold
-from trioquorum.client.record import Scope, current_party, current_scopes, record_attempt
+from trioquorum.client.leases.loss import RELEASED, Hold
+from trioquorum.client.leases.record import Scope, current_party, current_scopes, record_attempt
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.process.latch import Latch

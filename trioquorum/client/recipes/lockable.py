@@ -14,13 +14,13 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import anyio
 
 from trioquorum.client.client import Client
-from trioquorum.client.lease import CLOSED
-from trioquorum.client.ownership import Claim
+from trioquorum.client.leases.lease import CLOSED
+from trioquorum.client.leases.ownership import Claim
+from trioquorum.client.leases.record import Scope, check_call, checked_holds, current_scopes, own_paths, reset_record
 from trioquorum.client.recipes.claims import Claims, SharedLock, handles_in
 from trioquorum.client.recipes.handles import LockHandle, held_handles
 from trioquorum.client.recipes.places import OWNER_POLL_S
 from trioquorum.client.recipes.worker_threads import UnattributedJobs, track_executor_calls
-from trioquorum.client.record import Scope, check_call, checked_holds, current_scopes, own_paths, reset_record
 from trioquorum.client.transaction import as_bytes
 from trioquorum.errors import Code, RequestFailed, TimedOut
 

@@ -12,8 +12,8 @@ import anyio.lowlevel
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client
-from trioquorum.client.lease import CLOSED
-from trioquorum.client.record import lift_refusals
+from trioquorum.client.leases.lease import CLOSED
+from trioquorum.client.leases.record import lift_refusals
 from trioquorum.client.tasks import beside
 from trioquorum.client.waits import waiting_for_others
 from trioquorum.errors import Code, RequestFailed

@@ -1,7 +1,7 @@
 """Holding an ephemeral znode for the duration of a block: the part that all exclusive recipes share.
 
 A handle is lost when the session's lease ends, the znode is deleted, the client is closed, or the block has ended. The
-block is then cancelled. ``client/loss.py`` defines when the znode is deleted.
+block is then cancelled. ``client/leases/loss.py`` defines when the znode is deleted.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import anyio
 
 from trioquorum.client.client import Client
 from trioquorum.client.failures import is_session_failure
-from trioquorum.client.loss import RELEASED, HeldLock, Hold
+from trioquorum.client.leases.loss import RELEASED, HeldLock, Hold
+from trioquorum.client.leases.record import Scope, current_party, own_paths
 from trioquorum.client.recipes.handles import LockHandle, get_hold
 from trioquorum.client.recipes.retry import abandon_watch, remove, retry_call
 from trioquorum.client.recipes.worker_threads import track_executor_calls, wait_until_unused
-from trioquorum.client.record import Scope, current_party, own_paths
 from trioquorum.client.tasks import cancel_scope
 from trioquorum.client.watches import WatchEvent
 from trioquorum.errors import RequestFailed

@@ -15,7 +15,7 @@ import anyio
 from trioquorum.client.client import Client
 from trioquorum.client.core import State
 from trioquorum.client.failures import Backoff, FailureKind, classify, record_refusals, retry_call as retry_call
-from trioquorum.client.lease import CLOSED
+from trioquorum.client.leases.lease import CLOSED
 from trioquorum.client.waits import waiting_for_others
 from trioquorum.client.watches import Watcher, WatchEvent
 from trioquorum.errors import Code, QueryTimedOut, RequestFailed, TimedOut

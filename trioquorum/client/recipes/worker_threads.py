@@ -19,9 +19,9 @@ from typing import Final
 import anyio
 
 from trioquorum.client.callbacks import LOGGER
+from trioquorum.client.leases.record import Scope, current_scopes, scopes_of
 from trioquorum.client.lifecycle import Lifecycle
 from trioquorum.client.recipes.handles import LockHandle, get_hold
-from trioquorum.client.record import Scope, current_scopes, scopes_of
 from trioquorum.runtime.executors import executor_observers
 from trioquorum.runtime.workers import find_jobs, report_unknown_worker, still_running
 

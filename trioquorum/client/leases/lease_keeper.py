@@ -15,7 +15,7 @@ from trioquorum.client.connecting.dialer import Dialer
 from trioquorum.client.connecting.link import is_commit, is_renewed
 from trioquorum.client.core import Core, Request, State
 from trioquorum.client.failures import FailureKind, classify
-from trioquorum.client.lease import CLOSED, RENEWAL_FRACTION, SESSION_ENDED, WRITE_FRACTION, Hold
+from trioquorum.client.leases.lease import CLOSED, RENEWAL_FRACTION, SESSION_ENDED, WRITE_FRACTION, Hold
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.transaction import END, decode_results
 from trioquorum.errors import Code, RequestFailed

@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from trioquorum.client.loss import CLOSED as CLOSED, LEASE_EXPIRED, Hold as Hold
+from trioquorum.client.leases.loss import CLOSED as CLOSED, LEASE_EXPIRED, Hold as Hold
 
 LEASE_SHARE: Final = 0.95
 """Share of the session timeout that a lease lasts; the rest is for clock drift and for the holder to stop."""

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakSet
 
-from trioquorum.client.ownership import Claim
+from trioquorum.client.leases.ownership import Claim
 
 CLOSED: Final = "the client was closed"
 RELEASED: Final = "its block has ended"

@@ -34,8 +34,8 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from typing import Any, Final, NamedTuple
 
-from trioquorum.client.loss import Hold, LeaseView
-from trioquorum.client.ownership import Claim, Phase
+from trioquorum.client.leases.loss import Hold, LeaseView
+from trioquorum.client.leases.ownership import Claim, Phase
 from trioquorum.runtime.parties import Party
 
 
