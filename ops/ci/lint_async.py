@@ -37,7 +37,7 @@ IGNORED: Final = {
     # These generators become fixtures at the end of the file.
     "trioquorum/testing/pytest_plugin.py": {"ASYNC119", "ASYNC900"},
     # Handles asyncio's cancellation, and raises errors in the task that owns them.
-    "trioquorum/client/asyncio_tasks.py": {"ASYNC102", "ASYNC103"},
+    "trioquorum/client/asyncio_support/tasks.py": {"ASYNC102", "ASYNC103"},
     # A transaction commits at the end of its block only if nothing was raised, so the commit is not cleanup.
     "trioquorum/client/transaction.py": {"ASYNC102"},
     # Closing the client has its own timeout.

@@ -10,7 +10,7 @@ import pytest
 
 from tests.client.kit import run
 from trioquorum.client import SessionExpiredError
-from trioquorum.client.asyncio_backstop import REPEAT_INTERVAL_S, REPEATS_PER_INTERVAL_MAX
+from trioquorum.client.asyncio_support.backstop import REPEAT_INTERVAL_S, REPEATS_PER_INTERVAL_MAX
 from trioquorum.client.leases.lease import Lease
 from trioquorum.client.leases.loss import Hold
 from trioquorum.client.recipes import LockHandle

@@ -3,8 +3,8 @@
 On Trio a shield blocks every cancellation, so they are children of the block that opened the client. asyncio has no
 such shield: ``asyncio.timeout``, ``wait_for``, ``TaskGroup``, Ctrl-C and the end of ``asyncio.run`` all call
 ``Task.cancel``, which anyio cannot block. There they are tasks of a special class, and the block only waits for them.
-So the block may also be entered in one task and exited in another, as fixtures do. ``asyncio_tasks`` is imported only
-under asyncio.
+So the block may also be entered in one task and exited in another, as fixtures do. ``asyncio_support.tasks`` is
+imported only under asyncio.
 """
 
 import sys
@@ -43,12 +43,12 @@ async def task_group() -> AsyncIterator[TaskGroup]:
 def cancel_scope(lock: HeldLock | None = None) -> anyio.CancelScope:
     """Return a scope for the program's code. It cancels every ``await`` on Trio, and at first only one on asyncio.
 
-    Pass ``lock`` for the block that holds it; ``asyncio_scopes`` then makes sure that the block ends.
+    Pass ``lock`` for the block that holds it; ``asyncio_support.scopes`` then makes sure that the block ends.
     """
     if on_trio():
         return anyio.CancelScope()
-    from trioquorum.client.asyncio_scopes import OneShotScope
-    from trioquorum.client.asyncio_tasks import is_client_task
+    from trioquorum.client.asyncio_support.scopes import OneShotScope
+    from trioquorum.client.asyncio_support.tasks import is_client_task
 
     return anyio.CancelScope() if is_client_task() else cast("anyio.CancelScope", OneShotScope(lock))
 
@@ -76,7 +76,7 @@ async def background() -> AsyncIterator[Background]:
         async with task_group() as tasks:
             yield Background(tasks.start_soon, tasks.cancel_scope.cancel)
     else:
-        from trioquorum.client.asyncio_tasks import Group
+        from trioquorum.client.asyncio_support.tasks import Group
 
         async with Group() as group:
             yield Background(group.start_soon, group.cancel)
@@ -97,7 +97,7 @@ def beside(
     """
     if on_trio():
         return _run_in_background_on_trio(main, leave)
-    from trioquorum.client.asyncio_tasks import BackgroundRunner
+    from trioquorum.client.asyncio_support.tasks import BackgroundRunner
 
     return BackgroundRunner(main, leave, on_cancelled, alone=alone)
 

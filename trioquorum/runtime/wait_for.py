@@ -1,6 +1,6 @@
 """Probes for the cancellations that Python 3.11's ``asyncio.wait_for`` drops.
 
-Only ``client/asyncio_wait_for.py`` uses this module. Delete both when support for Python 3.11 ends.
+Only ``client/asyncio_support/wait_for.py`` uses this module. Delete both when support for Python 3.11 ends.
 """
 
 import asyncio

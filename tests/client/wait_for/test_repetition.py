@@ -12,7 +12,7 @@ import pytest
 
 from tests.client.programs import STEP_S, TIMEOUT_S, Clock, Loop, OrderedTask, create_handle
 from trioquorum.client import SessionExpiredError
-from trioquorum.client.asyncio_scopes import OneShotScope
+from trioquorum.client.asyncio_support.scopes import OneShotScope
 from trioquorum.client.recipes.places import while_held
 from trioquorum.runtime import wait_for
 

@@ -15,8 +15,8 @@ A client that is cut off cannot see the deletion of the znode, so its calls can 
 Both clients follow these rules, and ``tests/client/ownership_model.py`` checks them. Document a corner case; add no
 rule.
 
-These rules do not stop the holder's code. ``asyncio_scopes.py`` cancels it on asyncio, and ``blocking/waits.py`` ends
-the calls in which a thread waits for other clients.
+These rules do not stop the holder's code. ``asyncio_support/scopes.py`` cancels it on asyncio, and
+``blocking/waits.py`` ends the calls in which a thread waits for other clients.
 """
 
 from __future__ import annotations

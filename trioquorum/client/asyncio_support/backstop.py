@@ -7,9 +7,9 @@ asyncio keeps no tree of tasks, so the backstop inspects the holder and the task
 steps. A task counts as reached when it is cancelled while one of them awaits it, or when ``gather`` abandons it. On
 Python 3.11, ``wait_for`` hides the task that it awaits.
 
-``asyncio_scopes.py`` decides when the holder is first cancelled. Only this module cancels a task again. It does not
+``scopes.py`` decides when the holder is first cancelled. Only this module cancels a task again. It does not
 wait for the timeout if a task never received the cancellation, because a child's error arrived in its place.
-Nor does it wait if Python 3.11's ``wait_for`` has dropped the cancellation, which it leaves to ``asyncio_wait_for.py``.
+Nor does it wait if Python 3.11's ``wait_for`` has dropped the cancellation, which it leaves to ``wait_for.py``.
 
 An inspection may fail, but it must never prevent a cancellation. A task that cannot be inspected has no known children,
 and no exemption. Programs can have long chains of tasks, so nothing here recurses. The client logs a failure once, and
@@ -17,7 +17,7 @@ may then interrupt cleanup, miss child tasks, or let the block raise ``Cancelled
 
 This code stops at once after a loss:
 
-- A plain ``await``, also of a task or through ``wait_for``, except for the loops in ``asyncio_wait_for.py``.
+- A plain ``await``, also of a task or through ``wait_for``, except for the loops in ``wait_for.py``.
 - A child of asyncio's or AnyIO's ``TaskGroup``. AnyIO cancels a child's every ``await``, so its cleanup needs a shield.
 - A child of a group whose body is ``while not handle.lost``. The group is cancelled, even if the program has asked its
   children to finish. That also interrupts a ``finally`` that a child has already entered, so a program must save its
@@ -62,7 +62,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from trioquorum.client.asyncio_wait_for import WAIT_FOR_DROPS_CANCELLATIONS, CancellationRepeater
+from trioquorum.client.asyncio_support.wait_for import WAIT_FOR_DROPS_CANCELLATIONS, CancellationRepeater
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.leases.loss import HeldLock
 from trioquorum.errors import SessionExpiredError, leaves
@@ -99,7 +99,7 @@ class _TaskState:
 
 
 class HolderScope(Protocol):
-    """The part of ``asyncio_scopes.OneShotScope``, which documents it, that a backstop uses."""
+    """The part of ``scopes.OneShotScope``, which documents it, that a backstop uses."""
 
     outer_anyio_scopes: set[Any] | None
     has_seen_loss: bool

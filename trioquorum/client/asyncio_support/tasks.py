@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 import anyio
 
-from trioquorum.client.asyncio_scopes import OneShotScope
+from trioquorum.client.asyncio_support.scopes import OneShotScope
 from trioquorum.client.failures import common_reason, reraise
 from trioquorum.runtime.loops import is_cancelled_by_anyio
 

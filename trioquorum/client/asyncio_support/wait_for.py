@@ -4,7 +4,7 @@ If a task is cancelled just as the future in its ``wait_for`` completes, Python 
 ``CancelledError``. redis-py sends every command through ``wait_for``, so a correct program would often keep writing
 beside the next holder of its lock, until the backstop's session timeout.
 
-``asyncio_backstop.py`` gives each task that it tracks a ``CancellationRepeater``, and calls it around each step. Once
+``backstop.py`` gives each task that it tracks a ``CancellationRepeater``, and calls it around each step. Once
 a step has dropped a cancellation, each ``await`` of the task leads to one of three outcomes:
 
 - The cancellation is forgotten if it was withdrawn, if another one has followed, or if the task has seen the loss.
@@ -40,7 +40,7 @@ WAIT_FOR_DROPS_CANCELLATIONS: Final = sys.version_info < (3, 12)
 
 
 class RepeaterScope(Protocol):
-    """The part of ``asyncio_scopes.OneShotScope``, which documents it, that a repeater uses."""
+    """The part of ``scopes.OneShotScope``, which documents it, that a repeater uses."""
 
     def is_shielded(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
     def is_notified(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102

@@ -8,7 +8,7 @@ A block that holds a lock therefore passes through three states:
 
 1. It runs until it is told to stop: either its task sees the loss on its handle, or it gets one ``CancelledError``.
 2. For one session timeout, nothing interrupts it. It may be cleaning up, even if it handles no exception.
-3. It is then overdue, and ``asyncio_backstop.py`` cancels it at every ``await``. Handlers of a cancellation and AnyIO
+3. It is then overdue, and ``backstop.py`` cancels it at every ``await``. Handlers of a cancellation and AnyIO
    shields are exempt. So is a handler of the loss that is running when a swallowed cancellation becomes overdue.
 
 A handle reads the clock, so a task that computes can see the loss before the client's timer does. Child tasks must
@@ -30,7 +30,14 @@ from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
-from trioquorum.client.asyncio_backstop import Backstop, cancel_task, find_error, follow_step, is_among, is_loss_of
+from trioquorum.client.asyncio_support.backstop import (
+    Backstop,
+    cancel_task,
+    find_error,
+    follow_step,
+    is_among,
+    is_loss_of,
+)
 from trioquorum.client.failures import is_session_failure
 from trioquorum.client.leases.loss import HeldLock
 from trioquorum.client.leases.record import current_scopes
