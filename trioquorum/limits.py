@@ -66,7 +66,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """
 
     client_sessionless_ms: int = 10_000
-    """Timeout for a new connection to send its connect request."""
+    """Timeout for a new connection to send its connect request, and for a SASL login while watches wait for it."""
 
     client_stuck_ms: int = 15_000
     """Timeout for a closing connection whose client does not read the remaining responses."""
