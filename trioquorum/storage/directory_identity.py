@@ -6,6 +6,9 @@ would split its writes between two directories, and damage both.
 A false alarm would stop a healthy server, and neither of the two available signs is proof alone. Some FUSE and network
 file systems change the inode number of a directory at any time, and a cleanup job may delete the lock file. So a
 directory counts as replaced only if its inode number has changed, and it no longer has the open lock file either.
+
+The guard runs before each write by name, so a server stops within about ten seconds of its next commit. It detects
+neither files that are restored into the same directory, nor a replacement on a file system without stable inodes.
 """
 
 import os

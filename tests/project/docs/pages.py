@@ -20,6 +20,12 @@ def read_without_docstrings(page):
     return re.sub(r"(?s)<!-- ops/generate writes the docstrings of:.*?<!-- end of docstrings -->", "", read(page))
 
 
+def anchors(text):
+    """Return the targets that a link can name after ``#``: the headings of ``text``, as GitHub writes them."""
+    headings = re.findall(r"^#+ (.*)$", text, re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def all_blocks(page):
     """Return the language and the text of each fenced block. A block may be indented, as in a numbered step."""
     found = re.findall(r"^( *)```(\w*)\n(.*?)^\1```", read_without_docstrings(page), re.DOTALL | re.MULTILINE)

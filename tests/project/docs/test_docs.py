@@ -6,14 +6,13 @@ import shlex
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
 from typer.main import get_command
 
-from tests.project.docs.pages import PAGES, ROOT, blocks, own_test, read, read_without_docstrings
+from tests.project.docs.pages import PAGES, ROOT, anchors, blocks, own_test, read, read_without_docstrings
 from trioquorum import __version__, cli
 from trioquorum.cli.request_errors import ClientExit
 from trioquorum.process.lifecycle import Exit
@@ -114,12 +113,6 @@ def test_changelog_has_a_dated_entry_for_this_version() -> None:
     assert re.search(entry, (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
 
-def anchors(page: Path) -> set[str]:
-    """What can stand behind ``#`` in a link to the page: its headings as GitHub writes them."""
-    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
 @pytest.mark.parametrize(
     "page", [*PAGES, "tests/guarantees.md", "tests/compatibility/interop/upstream_suite/README.md"]
 )
@@ -129,7 +122,7 @@ def test_links_resolve(page: str) -> None:
             name, _, anchor = target.partition("#")
             file = (ROOT / page).parent / name if name else ROOT / page
             assert file.exists(), target
-            assert not anchor or anchor in anchors(file), target
+            assert not anchor or anchor in anchors(file.read_text()), target
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -188,7 +188,7 @@ class Deployment:
     def press_ctrl_c(self, timeout_s):
         """Signal the first instance as a terminal would, and return whether the process that holds its lock exits.
 
-        Under Celery that is the pool's process. The main process can hang afterwards, as limits.md says: its second
+        Under Celery that is the pool's process. The main process can hang afterwards, as the guide says: its second
         SIGTERM can kill a pool process with several threads while that process has locked the result queue.
         """
         process = self.one.process
