@@ -1,0 +1,158 @@
+"""On which addresses the election port listens when the own host name changes, in virtual time."""
+
+import socket
+from contextlib import asynccontextmanager, suppress
+from itertools import chain, combinations, product
+from typing import NamedTuple
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from trioquorum.net.host_names import resolve_host
+from trioquorum.peer.links.binding import FreshLookups, PortBinding, choose_new_addresses
+from trioquorum.transport import Address
+
+PRIVATE, SECONDARY, PUBLIC, BRIDGE = "10.0.0.1", "10.0.1.1", "203.0.113.1", "172.17.0.1"
+LINK_LOCAL, DEBIAN, FOREIGN = "fe80::1", "127.0.1.1", "192.0.2.1"
+MEMBERS = {"zoo2": ["10.0.0.2"], "zoo3": ["10.0.0.3"]}
+DNS_TIMEOUT_S = 10
+
+
+class Situation(NamedTuple):
+    """The addresses of the own name at the start and ``later``, and the answers for the other ``members`` then.
+
+    The port also listens on ``always``, and on ``leaderless`` only if the peer lacks a leader. Such a peer reports
+    ``withheld``. The machine has all addresses except ``absent``.
+    """
+
+    start: list
+    later: list
+    members: dict = MEMBERS
+    always: tuple = ()
+    leaderless: tuple = ()
+    withheld: tuple = ()
+    absent: tuple = (FOREIGN,)
+
+
+def withholds(start, gained, members):
+    return Situation([start], [start, gained], members, withheld=(gained,))
+
+
+OUTAGE = dict.fromkeys(MEMBERS, ())
+BY_IP = {ip: [ip] for ip in chain(*MEMBERS.values())}
+SITUATIONS = {
+    "start before DHCP": Situation([LINK_LOCAL], [PRIVATE, LINK_LOCAL], leaderless=(PRIVATE,)),
+    "start before the VPN": Situation([PUBLIC], [PUBLIC, PRIVATE], leaderless=(PRIVATE,)),
+    "start before DHCP, members listed by IP": withholds(LINK_LOCAL, PRIVATE, BY_IP),
+    "start before DHCP, one member's name is gone": Situation(
+        [LINK_LOCAL], [PRIVATE, LINK_LOCAL], MEMBERS | {"zoo2": []}, leaderless=(PRIVATE,)
+    ),
+    "secondary address": Situation([PRIVATE], [PRIVATE, SECONDARY], leaderless=(SECONDARY,)),
+    "nss-myhostname always answers, and a bridge appears": Situation(
+        [PRIVATE], [PRIVATE, BRIDGE], leaderless=(BRIDGE,)
+    ),
+    "later DNS outage": withholds(PRIVATE, PUBLIC, OUTAGE),
+    "later DNS outage, members listed by IP": withholds(PRIVATE, PUBLIC, BY_IP),
+    "later DNS outage, a member on this host": withholds(PRIVATE, PUBLIC, OUTAGE | {"zoo1": [PRIVATE, PUBLIC]}),
+    "later DNS outage, a member under an alias": withholds(PRIVATE, PUBLIC, OUTAGE | {"ZOO1.": [PRIVATE, PUBLIC]}),
+    "later DNS outage, a member on localhost": withholds(PRIVATE, PUBLIC, OUTAGE | {"localhost": ["127.0.0.1"]}),
+    "start during a DNS outage": Situation([PRIVATE, PUBLIC], [PRIVATE]),
+    "moved name": Situation([PRIVATE], [SECONDARY], OUTAGE, always=(SECONDARY,)),
+    "name that has lost one of two addresses": Situation([PRIVATE, BRIDGE], [PRIVATE, SECONDARY], always=(SECONDARY,)),
+    "gained link-local address": Situation([PRIVATE], [PRIVATE, LINK_LOCAL], leaderless=(LINK_LOCAL,)),
+    "gained address of another machine": Situation([PRIVATE], [PRIVATE, FOREIGN]),
+    "Debian's loopback entry": Situation([DEBIAN], [DEBIAN]),
+    "pod with a new IP": Situation([PRIVATE], [PRIVATE, SECONDARY], always=(SECONDARY,), absent=(PRIVATE,)),
+}
+
+
+class Machine:
+    """The resolver and the listeners of zoo1. A name without ``answers`` fails, and one in ``slow`` takes long."""
+
+    def __init__(self, own):
+        self.answers, self.slow, self.opened = {"zoo1": own, **MEMBERS}, set(), set(own)
+
+    async def getaddrinfo(self, host, port, *_):
+        name = host.decode()
+        ips = self.answers.get(name)
+        await trio.sleep(DNS_TIMEOUT_S if name in self.slow else 0.001)
+        if not ips:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        places = [(socket.AF_INET6, (ip, port, 0, 7)) if ":" in ip else (socket.AF_INET, (ip, port)) for ip in ips]
+        return [(family, socket.SOCK_STREAM, 0, "", place) for family, place in places]
+
+    async def listen(self, address):
+        await trio.lowlevel.checkpoint()
+        ip, _, interface = address.host.partition("%")
+        assert bool(interface) == (ip == LINK_LOCAL)
+        self.opened.add(ip)
+        return new_listener(ip)
+
+
+def new_listener(*ips):
+    return Mock(places=[Address("tcp", ip, 3888) for ip in ips], aclose=AsyncMock())
+
+
+@asynccontextmanager
+async def open_port(monkeypatch, start, absent=()):
+    """Yield a machine whose names are cached, and a function that runs one check of its election port."""
+    machine = Machine(start)
+    trio.socket.set_custom_hostname_resolver(machine)
+    monkeypatch.setattr("trioquorum.peer.links.binding.is_local", lambda place: place[1][0] not in absent)
+    for host in machine.answers:
+        await resolve_host(host, 0)
+    binding = PortBinding(machine.listen, Address("tcp", "zoo1", 3888), AsyncMock())
+    binding.adopt(new_listener(*start))
+    async with trio.open_nursery() as nursery:
+        yield machine, lambda members, lacks_leader: binding.follow_name(nursery, members, lacks_leader=lacks_leader)
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["failing resolver", "hanging resolver"])
+@pytest.mark.parametrize("lacks_leader", [False, True], ids=["ordinary election or leader", "no leader"])
+@pytest.mark.parametrize("situation", SITUATIONS.values(), ids=SITUATIONS)
+async def test_port_opens_exactly_the_expected_addresses(autojump_clock, monkeypatch, situation, lacks_leader, hangs):
+    async with open_port(monkeypatch, situation.start, situation.absent) as (machine, check):
+        machine.answers = {**situation.members, "zoo1": situation.later}
+        machine.slow = {host for host, ips in situation.members.items() if hangs and not ips}
+        for _ in range(10):
+            with trio.fail_after(5):
+                withheld = await check(situation.members, lacks_leader)
+            assert withheld == list(situation.withheld if lacks_leader else ())
+            await trio.sleep(1)
+    assert machine.opened == {*situation.start, *situation.always, *(situation.leaderless if lacks_leader else ())}
+
+
+@pytest.mark.parametrize("slow", [(), ("zoo1",), tuple(MEMBERS), ("zoo1", *MEMBERS)], ids=str)
+@pytest.mark.parametrize("is_ending", [False, True], ids=["begins", "ends"])
+async def test_outage_opens_nothing_whenever_it_begins_or_ends(autojump_clock, monkeypatch, is_ending, slow):
+    """An answer with the public address may be cached or in flight when the other names resolve again."""
+
+    async def check_for(duration_s):
+        with suppress(trio.TooSlowError), trio.fail_after(duration_s):
+            while True:
+                await check(MEMBERS, True)
+                await trio.sleep(1)
+
+    for offset_s in (0.0005, 0.0015, 0.0025, *range(1, 2 * DNS_TIMEOUT_S, 2)):
+        async with open_port(monkeypatch, [PRIVATE]) as (machine, check), trio.open_nursery() as nursery:
+            healthy, outage = (machine.answers, ()), ({"zoo1": [PRIVATE, PUBLIC]}, slow)
+            machine.answers, machine.slow = outage if is_ending else healthy
+            nursery.start_soon(check_for, 5 * DNS_TIMEOUT_S)
+            await trio.sleep(offset_s)
+            machine.answers, machine.slow = healthy if is_ending else outage
+        assert machine.opened == {PRIVATE}, offset_s
+        await trio.sleep(DNS_TIMEOUT_S)
+
+
+def test_every_gained_local_address_is_bound_or_reported_and_only_without_a_leader():
+    addresses = [Address("tcp", ip, 3888) for ip in (PRIVATE, SECONDARY, PUBLIC)]
+    subsets = [frozenset(each) for size in range(4) for each in combinations(addresses, size)]
+    for bound, resolved, local, own, members in product(subsets[1:], subsets, subsets, subsets, (MEMBERS, OUTAGE)):
+        if bound <= local <= resolved:
+            fresh = FreshLookups({host: set(ips) for host, ips in members.items()}, own)
+            serving = choose_new_addresses([bound], resolved, local, fresh, lacks_leader=False)
+            looking = choose_new_addresses([bound], resolved, local, fresh, lacks_leader=True)
+            assert not serving.bind | serving.withheld
+            assert looking.bind ^ looking.withheld == local - bound
+            assert looking.bind <= (own if members is MEMBERS else set())
