@@ -103,6 +103,16 @@ def test_plan_saved_by_an_earlier_version_takes_no_backups():
     assert not msgspec.convert(saved, Plan).takes_backups
 
 
+def test_some_plans_recover_lost_data_from_a_distant_voter_but_no_earlier_saved_plan():
+    plans = [plan for seed in range(100) if (plan := draw(seed, WORKLOADS)).far_delays_s]
+    assert {plan.peers for plan in plans} >= {3, 5}
+    assert min(plan.peers for plan in plans) == 3
+    assert not any(draw(plan.seed, WORKLOADS, kinds=DISK).far_delays_s for plan in plans)
+    saved = msgspec.to_builtins(plans[0])
+    del saved["far_delays_s"]
+    assert not msgspec.convert(saved, Plan).far_delays_s
+
+
 def test_plan_json_round_trip() -> None:
     plan = draw(7, WORKLOADS)
     assert msgspec.json.decode(msgspec.json.encode(plan), type=Plan) == plan

@@ -76,6 +76,18 @@ def test_pause_and_withdrawal_after_an_earlier_failed_term(outcome, pause_s, wit
     assert (end_role(policy, **outcome), count_withdrawals(policy)) == (pause_s, withdrawals)
 
 
+@pytest.mark.parametrize("obstacle", [{"met_obstacle": True}, led(met_obstacle=True)], ids=["learner", "leader"])
+def test_extra_wait_for_votes_doubles_with_each_obstacle_until_this_peer_serves(obstacle):
+    policy, seen = new_policy(), []
+    for _ in range(5):
+        end_role(fail(policy))  # Other failures change nothing.
+        seen.append(policy.extra_settle_ms)
+        end_role(policy, **obstacle)
+    assert seen == [0, 400, 800, 1600, 2000]
+    end_role(policy, established=True, **obstacle)
+    assert policy.extra_settle_ms == 0
+
+
 def test_backoff_doubles_up_to_a_second():
     policy = new_policy()
     assert [end_role(policy) for _ in range(8)] == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1]

@@ -2,7 +2,8 @@
 
 from tests.bugs.checkers import DirectedPlan, ModelChecker, Simulator
 from tests.bugs.planting import Bug, edit, prepend
-from tests.simulator.directed_plans import LINK_FAULT_PLANS
+from tests.simulator.directed_plans import LINK_FAULT_PLANS, directed_plan
+from trioquorum.simulator.distant_recovery import RULE as DISTANT_VOTER_IS_FOUND
 from trioquorum.simulator.faults.links import RULE as WRITES_CONTINUE
 
 ELECTION = "zab.election:Election"
@@ -74,6 +75,11 @@ failed_winner_does_not_withdraw = Bug(
 winner_that_waited_for_data_withdraws = Bug(
     prepend("zab.retry_policy:RetryPolicy.record", "outcome = msgspec.structs.replace(outcome, met_obstacle=False)"),
     ModelChecker("lost-disk-late-zookeeper", "without an acknowledged write"),
+)
+
+near_voters_never_wait_longer = Bug(
+    prepend(f"{ELECTION}._awaits_missing_voter", "return False"),
+    DirectedPlan(directed_plan(far_delays_s=(0.09,) * 4), DISTANT_VOTER_IS_FOUND, phases=("distant recovery",)),
 )
 
 withdrawn_voter_accepts_any_candidate = Bug(

@@ -14,7 +14,7 @@ from tests.protocol.explorer.search import require
 from tests.zab.kit import zx
 from trioquorum.wire.election import PeerState
 from trioquorum.wire.zxid import zxid_epoch
-from trioquorum.zab.retry_policy import RetryPolicy, RoleOutcome
+from trioquorum.zab.retry_policy import EXTRA_SETTLE_MS_FIRST, RetryPolicy, RoleOutcome
 from trioquorum.zab.timeouts import Timeouts
 from trioquorum.zab.votes import NO_VOTE
 
@@ -27,7 +27,8 @@ class Withdrawals(Elections):
 
     ``acknowledged`` is the last acknowledged write. ``histories`` describes the disks after their faults, so that less
     than a quorum may still have it. The peers in ``zookeeper`` ignore withdrawn votes, never withdraw, and count empty
-    voters like any other. With ``heals``, the cuts can end whenever no notification is in flight.
+    voters like any other. With ``heals``, the cuts can end whenever no notification is in flight. The
+    peers in ``waiting_longer`` begin after a term whose quorum was not enough (§5.5).
     """
 
     blocked: tuple = ()
@@ -35,6 +36,7 @@ class Withdrawals(Elections):
     acknowledged: str = "1.1"
     zookeeper: tuple = ()
     heals: bool = False
+    waiting_longer: tuple = ()
 
     def model(self):
         return WithdrawalModel(self)
@@ -58,10 +60,12 @@ class WithdrawingVoter(Voter):
     def _record(self, outcome):
         self.policy.record(outcome, 1, len(self.machine.others))
         self.policy._backoff_s = 0.0  # Without a clock, states that differ only in their pause are the same.
+        self.policy.extra_settle_ms = min(self.policy.extra_settle_ms, EXTRA_SETTLE_MS_FIRST)
 
     def look(self, strict=False):
         withdrawn = self.policy.take_withdrawal(0) is not None
         self.timeouts_left = WITHDRAWAL_TIMEOUTS * withdrawn
+        self.machine.extra_settle_ms = self.policy.extra_settle_ms
         strict, self.strict_next = strict or self.strict_next, False
         self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid), strict=strict, withdrawn=withdrawn))
 
@@ -86,6 +90,8 @@ class WithdrawalModel(ElectionModel):
         voter = kind(sid, self.zxids[sid], self.new_machine(sid))
         if sid in self.bounds.withdrawn:
             voter.fail_term(False)
+        if sid in self.bounds.waiting_longer:
+            voter.fail_term(True)
         return voter
 
     def network(self, state):
