@@ -16,17 +16,60 @@ if [ "${1:-}" != status ]; then
 fi
 config=${2:-${ZOO_CONF_DIR:-/conf}/zoo.cfg}
 [ -f "$config" ] || config=${ZOO_DATA_DIR:-/data}/zoo.cfg
-id=$(cat "${ZOO_DATA_DIR:-/data}/myid" 2>/dev/null || echo 1)
-port=$(sed -n "s/^clientPort *= *//p; s/^server[.]$id *=.*;\\(.*:\\)\\{0,1\\}\\([0-9]*\\)$/\\2/p" "$config" | tail -n 1)
-exec python -c '
-import socket, sys
+# This runs as a health check, so it does not spend time on importing trioquorum.
+exec python -P -c '
+import os, re, socket, sys
 
-try:
-    with socket.create_connection(("127.0.0.1", int(sys.argv[1])), 5) as link:
+
+def read(path):
+    try:
+        with open(path, encoding="latin-1") as file:
+            return file.read()
+    except OSError:
+        return ""
+
+
+def read_settings(path):
+    return dict(re.findall(r"(?m)^[ \t]*([\w.]+)[ \t]*[=: ][ \t]*(.*?)[ \t]*$", read(path)))
+
+
+def find_client_port(settings):
+    """Return the host and port of the plain client port, or else of the TLS port, and whether it is the TLS port."""
+    my_id = read(os.path.join(settings.get("dataDir", sys.argv[2]), "myid")).strip() or "1"
+    listed = settings.get("server." + my_id, "").split(";")[1:] + ["", ""]
+    for address, key in zip(listed, ("clientPort", "secureClientPort")):
+        host, _, port = address.strip().rpartition("/")[2].rpartition(":")
+        host, port = host.strip("[]") or settings.get(key + "Address", ""), port or settings.get(key)
+        if port and port != "0":
+            return "127.0.0.1" if host in ("", "0.0.0.0", "::") else host, int(port), key != "clientPort"
+    return "127.0.0.1", 2181, False
+
+
+def query(host, port, is_tls):
+    link = socket.create_connection((host, port), 5)
+    try:
+        if is_tls:
+            import ssl
+
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            link = context.wrap_socket(link)
         link.sendall(b"srvr")
-        answer = b"".join(iter(lambda: link.recv(4096), b"")).decode()
-except OSError:
-    answer = ""
-modes = [line for line in answer.splitlines() if line.startswith("Mode: ")]
-sys.exit(print(*modes) if modes else "Error contacting service. It is probably not running.")
-' "${port:-2181}"
+        return b"".join(iter(lambda: link.recv(4096), b"")).decode()
+    except OSError:
+        return ""
+
+
+settings = read_settings(sys.argv[1])
+settings |= read_settings(settings.get("dynamicConfigFile", ""))
+error = "Error contacting service. It is probably not running."
+try:
+    host, port, is_tls = find_client_port(settings)
+    answer = query(host, port, is_tls)
+except (OSError, ValueError):
+    sys.exit(error)
+if is_tls and not answer:
+    sys.exit("The TLS port does not respond. If it requires a client certificate, use /ready of the admin port.")
+modes = ["Mode: leader"] if "\nleadsWithoutClients=" in answer else re.findall(r"(?m)^Mode: .*", answer)
+sys.exit(print(*modes) if modes else error)
+' "$config" "${ZOO_DATA_DIR:-/data}"

@@ -277,7 +277,7 @@ def test_handover_refuses_the_admin_port_of_another_ensemble(scene, zookeeper):
     admin = ["--admin", f"http://127.0.0.1:{scene.admin_port}"]
     foreign = CliRunner().invoke(app, ["handover", "-E", zookeeper.hosts, *admin])
     assert (foreign.exit_code, "cannot verify" in foreign.stderr) == (2, True)
-    assert "none of these peers leads" in scene.run("handover", *admin).stderr
+    assert "this is a standalone server" in scene.run("handover", *admin).stderr
 
 
 @pytest.mark.parametrize("secret", ["x", "", "password"], ids=["masked", "empty", "plain"])

@@ -167,3 +167,24 @@ def test_deeply_nested_toml_is_a_configuration_error(tmp_path):
     (file := tmp_path / "peers.toml").write_text(f"a = {'[' * 5000}{']' * 5000}\n[[peer]]\nid = 1\n")
     result = CliRunner().invoke(app, ["check", str(file)])
     assert (result.exit_code, "invalid TOML" in result.output) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("servers", "lines", "warning"),
+    [
+        (3, "group.1=1:2:3 weight.1=0 weight.2=0 weight.3=0", "no leader can be elected"),
+        (3, "group.1=1:2:3 weight.1=2", "the failure of server 1 ends the quorum"),
+        (3, "weight.1=2", "weights have no effect without groups"),
+        (3, "oraclePath=/oracle", "breaks ties only between two voters"),
+        (2, "oraclePath=/oracle group.1=1:2", "breaks ties only between two voters"),
+        (1, "leaderServes=no standaloneEnabled=false", "no client can connect"),
+        (2, "oraclePath=/oracle", None),
+        (4, "group.1=1:2:3:4 weight.4=0 leaderServes=no", None),
+    ],
+)
+def test_quorum_rules_without_the_intended_effect_are_warnings(check, servers, lines, warning):
+    listed = [f"server.{sid}=127.0.0.{sid}:2888:3888" for sid in range(1, servers + 1)]
+    result = check("\n".join(["initLimit=5", "syncLimit=2", *listed, *lines.split()]), "--id", "1", "--json")
+    assert result.exit_code == 0
+    found = [each for each in json.loads(result.stdout)["warnings"] if "can be read by" not in each]
+    assert [warning in each for each in found] == [True] * bool(warning), found

@@ -107,6 +107,26 @@ def test_joiner_whose_session_ids_would_collide_is_refused():
     assert refused.value.code is Code.BADARGUMENTS
 
 
+def remove_second(synced, old=(1, 2), **minimums):
+    current = parse_config("\n".join(map(server, old)))
+    return next_config(ReconfigRequest(None, "2", None, -1), 9, current, current, synced, voters_min=1, **minimums)
+
+
+def test_change_needs_both_of_two_voters():
+    """An oracle is not consulted while a change is pending, so a leader that is alone would stop all writes."""
+    assert remove_second([1, 2]).voters == {1}
+    with pytest.raises(RequestFailed) as refused:
+        remove_second([1])
+    assert refused.value.code is Code.NEWCONFIGNOQUORUM
+
+
+def test_minimum_of_members_must_remain():
+    assert remove_second([1, 2, 3], (1, 2, 3), members_min=2).voters == {1, 3}
+    with pytest.raises(RequestFailed) as refused:
+        remove_second([1, 2], members_min=2)
+    assert refused.value.code is Code.BADARGUMENTS
+
+
 # Activation
 
 

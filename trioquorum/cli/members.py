@@ -31,6 +31,23 @@ _REFUSALS: Final = {
 }
 
 
+_HAS_GROUPS: Final = (
+    "this ensemble has groups or weights, which this command cannot change; edit the configuration files and do a "
+    "rolling restart, or send the full list of members with a client's reconfig"
+)
+
+_NEEDS_BOTH_VOTERS: Final = (
+    "too few voters are in sync with the leader: a change needs both current voters, even with a tie-breaker, and a "
+    "quorum of the new membership; start those that `trioquorum status` shows as missing, or replace a dead voter with "
+    "an empty server that has its id and address; to give an observer a vote that the change needs, --remove it first"
+)
+
+_TOO_FEW_REMAIN: Final = (
+    "too few members would remain: the servers need voters_min voters (two, unless standaloneEnabled=false), and a "
+    "second member if leader_serves (leaderServes) is off"
+)
+
+
 async def members(
     context: CommandContext,
     add: Annotated[
@@ -77,12 +94,37 @@ async def _reconfigure(client: Client, add: list[str], remove: list[int], versio
         raise OperationRefused(Code.NONODE, "", f"{unknown[0]} is not a member; `trioquorum members` lists the ids")
     for line in ",".join(add).split(","):
         _reject_plain_address_on_tls_port(line, known)
+        _reject_implicit_tcp_links(line, known)
     try:
         return (await client.reconfig(add, remove, from_config=-1 if version is None else version))[0]
     except RequestFailed as error:
-        if error.code in _REFUSALS:
-            raise OperationRefused(error.code, "", _REFUSALS[error.code]) from None
+        if reason := _explain_refusal(error.code, known, is_removal=not add):
+            raise OperationRefused(error.code, "", reason) from None
         raise RequestFailed(error.code, client.chroot + "/zookeeper/config") from None
+
+
+def _explain_refusal(code: Code, known: QuorumConfig, *, is_removal: bool) -> str | None:
+    """Return the reason why the servers have refused to change ``known``, or None if ``code`` says enough."""
+    if code is Code.BADARGUMENTS and known.hierarchical:
+        return _HAS_GROUPS
+    if code is Code.BADARGUMENTS and is_removal:
+        return _TOO_FEW_REMAIN
+    if code is Code.NEWCONFIGNOQUORUM and known.oracle_may_decide:
+        return _NEEDS_BOTH_VOTERS
+    if code is Code.UNIMPLEMENTED and not known.members:
+        return "a standalone server has no members; restart it with a file that lists the servers"
+    return _REFUSALS.get(code)
+
+
+def _reject_implicit_tcp_links(line: str, known: QuorumConfig) -> None:
+    """Refuse ``host:port:port`` among WebSocket members, because it means TCP, where no link token applies."""
+    schemes = {member.quorum.partition("://")[0] for member in known.members.values()}
+    if schemes and schemes <= {"ws", "wss"} and line.strip() and "://" not in line.partition(";")[0]:
+        scheme = max(schemes)
+        raise ConfigError(
+            f"--add {line.strip()}: this would open TCP ports, which no link token protects, but the members use "
+            f"{scheme}://; write 'server.4={scheme}://10.0.0.4:2888|{scheme}://10.0.0.4:3888:participant;10.0.0.4:2181'"
+        )
 
 
 def _reject_plain_address_on_tls_port(line: str, known: QuorumConfig) -> None:

@@ -174,6 +174,7 @@ def service_options(
         local_sessions_upgrading=config.local_sessions_upgrading,
         reconfig_enabled=config.reconfig_enabled,
         voters_min=config.voters_min,
+        members_min=1 if config.leader_serves else 2,  # Some server must accept the clients.
         checks_acls_early=config.acls_checked_early and bool(config.peers),
         enforces_quotas=config.quotas_enforced,
         extended_types=config.extended_types_enabled,

@@ -185,11 +185,13 @@ def next_config(
     synced: Collection[int],
     *,
     voters_min: int,
+    members_min: int = 1,
 ) -> QuorumConfig:
     """Return the configuration that ``request`` asks for, with ``zxid`` as its version.
 
     ``synced`` are the leader and its in-sync followers. They must contain a quorum of the new configuration, or the
-    change could not commit. At least ``voters_min`` participants must remain.
+    change could not commit. Of two voters, both must be among them, because an oracle cannot replace the missing one
+    while a change is pending. At least ``voters_min`` participants and ``members_min`` members must remain.
 
     Raises:
         RequestFailed: in ZooKeeper's order, RECONFIGINPROGRESS, BADVERSION, BADARGUMENTS (MARSHALLINGERROR for a
@@ -212,9 +214,11 @@ def next_config(
         raise RequestFailed(Code.BADARGUMENTS) from None
     if max(config.members, default=0) > SMALL_SID_MAX >= max(last_seen.members):
         raise MemberIdTooLarge
-    if len(config.voters) < voters_min:
+    if len(config.voters) < voters_min or len(config.members) < members_min:
         raise RequestFailed(Code.BADARGUMENTS)
     if not config.contains_quorum(synced):
+        raise RequestFailed(Code.NEWCONFIGNOQUORUM)
+    if committed.oracle_may_decide and not committed.contains_quorum(synced):
         raise RequestFailed(Code.NEWCONFIGNOQUORUM)
     return config
 

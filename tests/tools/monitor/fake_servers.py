@@ -1,8 +1,12 @@
 """Scripted responses to four-letter commands, and a handler that serves them."""
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
+
+from trioquorum.transport import Address
 
 SRVR = """\
 Zookeeper version: 3.8.0-${mvngit.commit.id}, built on 2024-12-29 17:54 UTC
@@ -41,6 +45,23 @@ async def answer(said: Answers, stream: trio.SocketStream) -> None:
         while len(word) < 4:
             word += await stream.receive_some(4 - len(word))
         await stream.send_all(said.get(word.decode(), NOT_ALLOWED % word.decode()).encode())
+
+
+@asynccontextmanager
+async def peers(*answers: Answers | None) -> AsyncIterator[list[Address]]:
+    """Run fake four-letter servers with the given responses; None gives a port without a listener."""
+
+    async with trio.open_nursery() as nursery:
+        addresses: list[Address] = []
+        for said in answers:
+            (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+            addresses.append(Address("tcp", "127.0.0.1", listener.socket.getsockname()[1]))
+            if said is None:
+                await listener.aclose()
+            else:
+                await nursery.start(trio.serve_listeners, partial(answer, said), [listener])
+        yield addresses
+        nursery.cancel_scope.cancel()
 
 
 def leading(zxid: int, synced: int) -> Answers:

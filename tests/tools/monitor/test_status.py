@@ -2,8 +2,7 @@
 
 import json
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from tests.tools.monitor.fake_servers import (
     answer,
     conf,
     leading,
+    peers,
     serving,
 )
 from trioquorum import cli
@@ -52,23 +52,6 @@ async def answer_or_not(said: Answers, stream: Any) -> None:
         await answer(said, stream)
     except trio.BrokenResourceError:
         await trio.lowlevel.checkpoint()
-
-
-@asynccontextmanager
-async def peers(*answers: Answers | None) -> AsyncIterator[list[Address]]:
-    """Run fake four-letter servers with the given responses; None gives a port without a listener."""
-
-    async with trio.open_nursery() as nursery:
-        addresses: list[Address] = []
-        for said in answers:
-            (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-            addresses.append(Address("tcp", "127.0.0.1", listener.socket.getsockname()[1]))
-            if said is None:
-                await listener.aclose()
-            else:
-                await nursery.start(trio.serve_listeners, partial(answer, said), [listener])
-        yield addresses
-        nursery.cancel_scope.cancel()
 
 
 async def look_at(*answers: Answers | None) -> EnsembleStatus:

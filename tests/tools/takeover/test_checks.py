@@ -95,6 +95,11 @@ def test_member_lists_must_match_ignoring_order() -> None:
     assert reason == "server 1 and server 3; server 2 have different lists of members"
 
 
+def test_member_lists_may_differ_in_their_versions() -> None:
+    servers = [server(1, config="a\nversion=0"), server(2, config="a"), server(3, "leader", config="a\nversion=1")]
+    assert in_the_way(servers, ENSEMBLE, [], "trioquorum") == []
+
+
 def test_two_voter_ensemble_blocks_takeover() -> None:
     two = QuorumConfig([member for member in ENSEMBLE.members.values() if member.id != 2], 0)
     reasons = in_the_way([server(1), server(3, "leader")], two, [], "trioquorum")

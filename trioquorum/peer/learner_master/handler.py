@@ -198,9 +198,14 @@ class LearnerHandler:
         self.handover_zxid = None
         return self.participant and self.send_extension(QuorumPacket(PacketType.HANDOVER, -1))
 
+    @property
+    def is_zookeeper(self) -> bool:
+        """Whether the learner is an Apache ZooKeeper server."""
+        return isinstance(self._link, JavaLink)
+
     def send_extension(self, packet: QuorumPacket) -> bool:
         """Send a trioquorum extension packet if the learner is in sync and not a ZooKeeper server; return if it was."""
-        if not self.synced or isinstance(self._link, JavaLink):
+        if not self.synced or self.is_zookeeper:
             return False
         self.outbox.put(encode_packets([packet]))
         return True

@@ -18,6 +18,7 @@ from msgspec import structs
 
 from trioquorum.config import ServerConfig
 from trioquorum.config.membership import describe_override, fill_wildcard_host, has_same_members, may_be_edited
+from trioquorum.config.report import describe_unauthenticated_members
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
 from trioquorum.process.log import log_line
@@ -47,6 +48,7 @@ class ConfigFiles:
         self._kept_under: int | None = None  # the committed version under which edited files are left as they are
         self._has_served = False
         self._plain_port_warning = ""
+        self._unauthenticated_warning = ""
         self._is_outranked = False  # the files have been stale since before this peer first served
         self._paths = config.dynamic_file or ((self._source.path,) if self._source else ())
         self._loaded_at = list(map(_modified_ns, self._paths))
@@ -110,6 +112,13 @@ class ConfigFiles:
         previous, self._plain_port_warning = self._plain_port_warning, self.describe_plain_port(clients, committed)
         if self._plain_port_warning not in ("", previous):
             log_line("warning", f"server {self._config.my_id} {self._plain_port_warning}")
+
+    def warn_if_unauthenticated(self, committed: QuorumConfig) -> None:
+        """Log a warning once for each set of peer addresses in ``committed`` that bypass the link token."""
+        previous = self._unauthenticated_warning
+        self._unauthenticated_warning = describe_unauthenticated_members(self._config, committed)
+        if self._unauthenticated_warning not in ("", previous):
+            log_line("warning", self._unauthenticated_warning)
 
     def note_serving(self) -> None:
         """Record that this peer has served. Its files cannot be expected to list a later reconfiguration."""

@@ -259,6 +259,7 @@ class Members:
         self._update_election(elections)
         ports.set_addresses(self.addresses.my_client_addresses())
         self.files.warn_if_plain_port(self.addresses.my_client_addresses(), self.committed)
+        self.files.warn_if_unauthenticated(self.committed)
 
     def _update_election(self, elections: ElectionDriver) -> None:
         restored = None

@@ -293,7 +293,7 @@ async def _addresses(server: ServerConfig | None, targets: Sequence[Target], pat
             raise ConfigError("a standalone server is backed up from its files; specify its directory with --data-dir")
         raise ConfigError(
             "no ensemble member responds to `conf`; specify the ensemble with --peers, or a standalone server's "
-            "directory with --data-dir"
+            "directory with --data-dir; if the client ports need TLS, a connect string does not work"
         )
     if uses_shared_ports(configs[0]):
         raise ConfigError("an embedded cluster is backed up from its files; pass a member's directory as --data-dir")

@@ -1,0 +1,93 @@
+"""``trioquorum status`` on unusual ensembles and through unusual addresses, with fake servers on loopback."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from tests.kit.command_line import run
+from tests.tools.monitor.fake_servers import NEWER, NOT_SERVING, conf, leading, peers, serving
+from trioquorum.tools.monitor import status
+from trioquorum.tools.monitor.named_addresses import NamedAddress
+from trioquorum.tools.monitor.status import Target, ensemble_status
+from trioquorum.zab.reconfig import parse_config
+
+pytestmark = pytest.mark.realtime
+
+
+def list_servers(count, observers=()):
+    """Return server lines without client ports, on hosts at which no fake server listens."""
+    roles = {sid: "observer" if sid in observers else "participant" for sid in range(1, count + 1)}
+    return "".join(f"server.{sid}=127.0.0.{sid + 1}:2888:3888:{role}\n" for sid, role in roles.items())
+
+
+async def query(*answers):
+    async with peers(*answers) as addresses:
+        return await ensemble_status([Target(client=address) for address in addresses])
+
+
+@pytest.mark.parametrize(
+    ("voters", "observing", "is_problem"), [(3, 1, True), (4, 1, True), (5, 1, False), (5, 2, True)]
+)
+async def test_voter_that_observes_is_a_problem_if_the_next_stop_ends_the_quorum(voters, observing, is_problem):
+    roles = ["follower"] * (voters - observing - 1) + ["observer"] * observing
+    others = (serving(role, NEWER) | conf(sid, list_servers(voters, [sid])) for sid, role in enumerate(roles, 2))
+    found = await query(leading(NEWER, voters - observing - 1) | conf(1, list_servers(voters)), *others)
+    last = found.peers[-1]
+    assert "runs as an observer" in (last.problem if is_problem else last.warnings[0])
+    assert sum(bool(peer.problem) for peer in found.peers) == (observing if is_problem else 0)
+
+
+async def test_observer_is_compared_with_the_list_of_the_leader_only():
+    """During a promotion, a restarted follower lists the observer as a voter before the leader does."""
+    old, new = list_servers(4, [4]), list_servers(4)
+    followers = (serving("follower", NEWER) | conf(sid, new) for sid in (1, 2))
+    found = await query(*followers, leading(NEWER, 2) | conf(3, old), serving("observer", NEWER) | conf(4, old))
+    assert [(peer.problem, peer.warnings) for peer in found.peers] == [(None, [])] * 4
+
+
+@pytest.mark.parametrize(("voters", "has_oracle", "quorum"), [(2, True, True), (2, False, False), (3, True, False)])
+async def test_leader_is_a_quorum_alone_only_with_a_tie_breaker_of_two_voters(voters, has_oracle, quorum):
+    text = "hasOracle=true\n" * has_oracle + conf(1, list_servers(voters))["conf"]
+    assert (await query(leading(NEWER, 0) | {"conf": text}, None)).quorum is quorum
+
+
+async def test_leader_without_clients_shows_its_role_and_its_problems():
+    answers = {
+        "srvr": f"{NOT_SERVING}leadsWithoutClients={NEWER:#x}\n",
+        "mntr": f"{NOT_SERVING}zk_version\t3.9.0-trioquorum-1.2.3\nzk_synced_followers\t2\nzk_disk_nearly_full\t1\n",
+    }
+    (peer,) = (await query(answers)).peers
+    assert (peer.role, peer.zxid, peer.runs, peer.synced_followers) == ("leader", hex(NEWER), "trioquorum 1.2.3", 2)
+    assert peer.problem == "its disk is nearly full"
+
+
+@pytest.mark.parametrize(("weight", "quorum"), [(5, True), (1, False)])
+async def test_weights_count_although_a_member_is_not_identified(weight, quorum):
+    config = "".join(f"server.{sid}=127.0.0.1:288{sid}:388{sid}\n" for sid in (1, 2, 3))
+    config += f"group.1=1:2:3\nweight.1={weight}"
+    assert (await query(leading(NEWER, 0) | conf(1, config), None, None)).quorum is quorum
+
+
+async def test_standalone_server_under_two_names_counts_once():
+    async with peers(serving("standalone", 5), serving("standalone", 5)) as (first, second):
+        for other, count in ((replace(first, host="localhost"), 1), (second, 2)):
+            found = await ensemble_status([Target(client=first), Target(client=other)])
+            assert (len(found.peers), found.quorum) == (count, count == 1)
+
+
+async def test_follower_that_refuses_conf_at_two_addresses_of_its_name_has_one_row(monkeypatch):
+    async def identify(*_):
+        await trio.lowlevel.checkpoint()
+        return 1, parse_config(list_servers(3))
+
+    monkeypatch.setattr(status, "_query_by_session", identify)  # The fake servers have no sessions.
+    async with peers(*2 * [serving("follower", NEWER)]) as addresses:
+        named = [Target(client=NamedAddress("tcp", each.host, each.port, name="zk1.test")) for each in addresses]
+        found = await ensemble_status(named)
+    assert [peer.id for peer in found.peers if peer.role == "follower"] == [1]
+
+
+async def test_only_reachable_server_gives_advice_about_the_others():
+    async with peers(serving("follower", NEWER) | conf(1, list_servers(3))) as (address,):
+        _, _, errors = await trio.to_thread.run_sync(run, "status", "-E", f"127.0.0.1:{address.port}")
+    assert "add the addresses that lead to them to --ensemble" in errors
