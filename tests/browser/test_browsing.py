@@ -104,6 +104,41 @@ def test_unusual_names_fit_on_one_line(tree: Watched, name: str, seen: str) -> N
     assert box["width"] <= container["width"]
 
 
+SHOWN_NAMES = """parent => [...document.querySelectorAll(`.label[data-path^="${parent}/"] .name`)].map((name) => {
+    const texts = document.createTreeWalker(name, NodeFilter.SHOW_TEXT);
+    const range = document.createRange();
+    let shown = "";
+    for (let text; (text = texts.nextNode()); ) {
+        const box = text.parentElement;
+        const isCut = box.scrollWidth > box.clientWidth;
+        const right = Math.min(...[box, name].map((it) => it.getBoundingClientRect().right));
+        for (let at = 0; at < text.length; at++) {
+            range.setStart(text, at);
+            range.setEnd(text, at + 1);
+            const letter = range.getBoundingClientRect();
+            if (letter.right + (isCut ? letter.width : 0) <= right + 0.5) shown += text.data[at];
+        }
+        if (isCut) shown += "…";
+    }
+    return shown;
+})"""
+"""Returns the characters of each child's name that are neither clipped nor replaced by an ellipsis."""
+
+
+def test_long_similar_names_look_different(tree: Watched, client: Any) -> None:
+    names = [f"{LONG}-{number:010d}" for number in (8, 9, 18, 19, 20)]
+    names += [f"{'m' * 100}{word}{'m' * 100}" for word in ("eu", "us")]
+    names += [f"{letter}{'z' * 200}" for letter in "ab"]
+    for name in names:
+        client.create(f"/similar/{name}", ephemeral=True, makepath=True)
+    go(tree, "/similar")
+    expect(tree.page.locator('.label[data-path^="/similar/"] abbr')).to_have_count(len(names))
+    shown = tree.page.evaluate(SHOWN_NAMES, "/similar")
+    assert all("…" in it for it in shown), shown
+    assert len(set(shown)) == len(names), shown
+    assert [it.rpartition("…")[2] for it in shown if it.startswith("n")] == ["8", "9", "18", "19", "20"]
+
+
 def test_editor_supports_json_text_and_binary(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/data", json.dumps(CONFIG).encode())

@@ -71,6 +71,12 @@ export class Branches {
     });
   }
 
+  /** The names before and after a row's own among its siblings. They are sorted, so no others are more similar. */
+  neighbours({ path, depth, at }) {
+    const names = depth ? this.#children.get(parentOf(path)) : [];
+    return [names[at - 2], names[at]].filter(Boolean);
+  }
+
   /** The row index of a path, or -1 if it is not listed. */
   indexOf(path) {
     return this.rows.findIndex((row) => row.path === path);

@@ -26,6 +26,29 @@ export function ofAddress(text) {
   }
 }
 
+const SEQUENCE_DIGITS = 10;
+const HEAD_MIN = 6; // a shorter common beginning is not worth an ellipsis
+
+/**
+ * Split a name into the beginning that it shares with one of `neighbours`, and the rest, which tells them apart. A
+ * number that differs belongs to the rest, without its leading zeros, and no character is cut from its accent.
+ */
+export function splitAtDifference(name, neighbours) {
+  let at = Math.min(name.length - 1, Math.max(0, ...neighbours.map((other) => commonLength(name, other))));
+  let digits = at;
+  while (digits > 0 && /\d/.test(name[digits - 1])) digits--;
+  while (digits < at && name[digits] === "0") digits++;
+  if (at - digits < SEQUENCE_DIGITS) at = digits;
+  while (at > 0 && /^[\p{M}\p{Cs}]/u.test(name.slice(at, at + 2))) at--;
+  return at < HEAD_MIN ? ["", name] : [name.slice(0, at), name.slice(at)];
+}
+
+function commonLength(one, other) {
+  let length = 0;
+  while (length < one.length && one[length] === other[length]) length++;
+  return length;
+}
+
 // Characters that are invisible, or change the text direction; a blank is visible between other letters.
 const UNSEEN = /[\p{C}\p{Default_Ignorable_Code_Point}\u2800]|(?! )\p{Z}|(?<=^|[ /]) | (?=$|[ /])/gu;
 

@@ -1,7 +1,7 @@
 // The virtualized list of znodes: only the visible rows are in the DOM.
 import { el } from "./dom.js";
 import { Branches } from "../model/branches.js";
-import { nameOf, parentOf, visible, wayTo } from "../model/paths.js";
+import { nameOf, parentOf, splitAtDifference, visible, wayTo } from "../model/paths.js";
 
 const ROW = 24; // pixels, as in tree.css
 const MORE = 8; // rows above and below those that can be seen
@@ -117,11 +117,13 @@ export class BranchList {
     const open = this.#branches.isOpen(path) && count !== 0;
     const leaf = count === 0;
     const name = visible(nameOf(path));
+    const [head, rest] = splitAtDifference(name, this.#branches.neighbours({ path, depth, at }).map(visible));
     const row = el("div", {
       role: "treeitem", id: `znode-${index}`, class: `label${leaf ? " leaf" : ""}`, "data-path": path, title: name,
       "aria-level": depth + 1, "aria-posinset": at, "aria-setsize": of, "aria-expanded": leaf ? null : String(open),
       "aria-current": path === this.#current ? "true" : null, "aria-selected": String(path === this.#current),
-    }, el("span", { class: "twig", "aria-hidden": "true" }, leaf ? "·" : open ? "▾" : "▸"), el("bdi", { class: "name" }, name),
+    }, el("span", { class: "twig", "aria-hidden": "true" }, leaf ? "·" : open ? "▾" : "▸"),
+    el("bdi", { class: "name" }, head ? el("span", { class: "shared" }, head) : null, el("span", {}, rest)),
     count ? el("span", { class: "count dim" }, count.toLocaleString("en")) : null,
     this.#branches.isEphemeral(path) ? el("abbr", { class: "count dim", title: "ephemeral: deleted when its client's session ends" }, "eph.") : null);
     row.style.top = `${index * ROW}px`;
