@@ -14,7 +14,10 @@ described once, under the first of them. The entry of a blocking class shows onl
 If it has none, the async class's entry names it.
 
 Some names get no entry of their own. Exceptions and the classes of settings form lists, and event classes follow a
-naming rule.
+naming rule. The names that ``kept.md`` lists are omitted.
+
+A signature shows an internal class as ``Opaque[Name]``. Users cannot create such an object or rely on its members, so
+the script refuses one that ``OPAQUE_TYPES`` does not list.
 """
 
 import argparse
@@ -33,6 +36,7 @@ from typing import Any, Final
 import msgspec
 
 from ops.ci.interface import MODULES
+from ops.docgen import kept
 from ops.docgen.configuration import TABLES
 from ops.docgen.declarations import (
     Alias,
@@ -47,25 +51,27 @@ from ops.docgen.declarations import (
     read_members,
     to_blocking,
 )
-from ops.docgen.docstrings import to_markdown, wrap
+from ops.docgen.docstrings import REGION, to_markdown, wrap
 from trioquorum.client import Stat
 from trioquorum.events import Event
 
-PAGES: Final = sorted((Path(__file__).parents[1] / "docs/api").glob("*.md"))
-REGION: Final = re.compile(
-    r"(?P<start><!-- ops/generate writes the docstrings of:\n(?P<names>.*?)-->).*?(?P<end><!-- end of docstrings -->)",
-    re.DOTALL,
-)
+PAGES: Final = sorted(set(kept.PAGE.parent.glob("*.md")) - {kept.PAGE})
+"""The pages of the supported API."""
 PARAGRAPH_BREAK: Final = re.compile(r"\n\n(?! )")
 """Separates the paragraphs of a docstring. An indented example stays with the line that introduces it."""
 CODE_WIDTH: Final = 100
 
 INTERNAL_MEMBERS: Final = frozenset(("through", "shared_session", "lead", "rise", "encode", "decode", "decode_from"))
 """Methods without a leading underscore that only other modules of the package call."""
+OPAQUE_TYPES: Final = frozenset(
+    ("Changes", "Cluster", "Life", "MemoryDisk", "_Event")
+    + ("LinkSettings", "MembershipSource", "PeerSaslSettings", "PeerTlsSettings", "SnapshotRules")
+)
+"""The internal classes in the signatures of the supported API. Do not add to them: use a public type instead."""
 NOT_CONSTRUCTED: Final = re.compile(
     r"trioquorum\.(client\.(Client|Connection)|embedding\..*)|"
     r".*\.(CachedCounter|Candidacy|Chroot|LockHandle|PartitionItem|Reads|Transaction|Tree)|"
-    r".*\.Memory(Ensemble|Peer|Link|Listener)"
+    r".*\.Memory(Ensemble|Peer)"
 )
 """Matches the classes whose constructors are not shown, because programs get their instances from other calls."""
 SAME_KEYWORDS: Final = {
@@ -101,7 +107,10 @@ class PageWriter:
 
     def render(self) -> str:
         """Return the text of the page, with each region up to date."""
-        return REGION.sub(self._render_region, self._page.read_text("utf-8"))
+        text = REGION.sub(self._render_region, self._page.read_text("utf-8"))
+        if new := sorted(find_opaque_types(text) - OPAQUE_TYPES):
+            raise LookupError(f"a signature in {self._page.name} has the internal type {new[0]}; use a public type")
+        return text
 
     def _render_region(self, region: re.Match[str]) -> str:
         blocks = (block for name in region["names"].split() for block in self._describe(name))
@@ -194,6 +203,8 @@ class PageWriter:
         if pages := sorted({page for entry, page in entries().items() if entry.startswith(f"{name}.")}):
             links = (f"[{page.read_text('utf-8').splitlines()[0].removeprefix('# ')}]({page.name})" for page in pages)
             yield f"More methods are described under {' and '.join(links)}."
+        if any(each.startswith(f"{name}.") for each in kept.names()):
+            yield f"Further members are [kept for compatibility]({kept.PAGE.name})."
         for method in own:
             if isinstance(method, Function):
                 yield f"#### `{_label(name)}.{method.name}`"
@@ -224,6 +235,11 @@ class PageWriter:
         heading = _find_section(target) if _is_listed_exception(target) else _heading(target)
         anchor = re.sub(r"[^\w ]", "", heading.lower()).replace(" ", "-")
         return f"[`{_label(target)}`]({'' if page == self._page else page.name}#{anchor})"
+
+
+def find_opaque_types(text: str) -> set[str]:
+    """Return the names of the internal classes in a page's signatures."""
+    return set(re.findall(r"\bOpaque\[(\w+)", text))
 
 
 # Names, and where they are described
@@ -271,7 +287,7 @@ def _public_names() -> dict[str, Any]:
 
 def _unlisted_names(module: str) -> list[str]:
     names = (name for name in _public_names() if name.rpartition(".")[0] == module)
-    return [name for name in names if _home(name) == name and name not in entries()]
+    return [name for name in names if _home(name) == name and name not in (*entries(), *kept.names())]
 
 
 def _other_names(name: str) -> list[str]:
@@ -295,7 +311,7 @@ def _short(name: str) -> str:
 def _label(name: str) -> str:
     """Return the name for headings and links. It includes the class of a method, and a module where one is needed."""
     parent = name.rpartition(".")[0]
-    is_qualified = parent in ("trioquorum.client.blocking", "trioquorum.peer.run") or _short(parent)[0].isupper()
+    is_qualified = parent == "trioquorum.client.blocking" or _short(parent)[0].isupper()
     return f"{_short(parent)}.{_short(name)}" if is_qualified else _short(name)
 
 
@@ -332,7 +348,9 @@ def _async_counterpart(name: str) -> str:
 
 @cache
 def _members(name: str) -> dict[str, Member]:
-    return {key: each for key, each in read_members(resolve_name(name)).items() if key not in INTERNAL_MEMBERS}
+    """Return the supported members of a class."""
+    members = read_members(resolve_name(name)).items()
+    return {key: each for key, each in members if key not in INTERNAL_MEMBERS and f"{name}.{key}" not in kept.names()}
 
 
 @cache

@@ -2,6 +2,9 @@
 
 Introspection only locates a definition. Its text comes from the source, because the ``repr`` of annotations and the
 inherited docstrings differ between Python versions, and compiled modules have neither.
+
+An annotation names only what a reader can look up. An internal type alias is replaced with its definition, and an
+internal class is marked as ``Opaque[Name]``.
 """
 
 import ast
@@ -13,9 +16,11 @@ from functools import cache
 from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 import msgspec
+
+from ops.ci.interface import MODULES, RESULT_TYPES
 
 ROOT: Final = Path(__file__).parents[2]
 LITERAL_LENGTH_MAX: Final = 40
@@ -81,13 +86,57 @@ def read_docstring(value: Any) -> str:
 
 def read_constant(module: str, name: str) -> Attribute:
     """Return the declaration of a constant or type alias that ``module`` defines or imports."""
+    if (found := _locate(module, name)) and (attribute := _attribute(found.node, found.doc, found.module)):
+        return attribute
+    raise LookupError(f"{module} does not declare {name}")
+
+
+class _Definition(NamedTuple):
+    """A module-level class or assignment, with the docstring that follows an assignment."""
+
+    module: str
+    node: ast.stmt
+    doc: str
+
+
+@cache
+def _locate(module: str, name: str) -> _Definition | None:
+    """Return the definition of a name that ``module`` uses, or None if another library defines it."""
     body = [each for node in _parse(module).body for each in (node.body if isinstance(node, ast.If) else [node])]
     for node, doc in _statements(body):
-        if isinstance(node, ast.ImportFrom) and any(each.name == name for each in node.names):
-            return read_constant(str(node.module), name)
-        if (attribute := _attribute(node, doc, module)) and attribute.name == name:
-            return attribute
-    raise LookupError(f"{module} does not declare {name}")
+        match node:
+            case ast.ImportFrom(str(source), aliases) if source.startswith("trioquorum"):
+                if alias := next((each for each in aliases if (each.asname or each.name) == name), None):
+                    return _locate(source, alias.name)
+            case ast.ClassDef(found) | ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)) if found == name:
+                return _Definition(module, node, doc)
+    return None
+
+
+@cache
+def _public_definitions() -> set[_Definition | None]:
+    exported = [(module, name) for module in MODULES for name in import_module(module).__all__]
+    values = (getattr(import_module(module), name) for module, name in exported)
+    classes = [(kind.__module__, kind.__name__) for kind in (*values, *RESULT_TYPES) if inspect.isclass(kind)]
+    return {_locate(module, name) for module, name in (*exported, *classes)}
+
+
+def _locate_internal(module: str, name: str) -> _Definition | None:
+    """Return the definition of a name that ``module`` uses, if it is trioquorum's and not public."""
+    found = _locate(module, name)
+    return None if found in _public_definitions() else found
+
+
+def _replace_internal_types(annotation: str, module: str) -> str:
+    def replace_name(name: re.Match[str]) -> str:
+        match _locate_internal(module, name[0]):
+            case _Definition(_, ast.ClassDef()):
+                return f"Opaque[{name[0]}]"
+            case _Definition(home, ast.Assign(value=ast.Subscript() | ast.BinOp() as value)):
+                return _replace_internal_types(_annotation(value), home)
+        return name[0]
+
+    return re.sub(r"(?<![\w.])_?[A-Z]\w*", replace_name, annotation)
 
 
 def read_function(function: Any) -> Function:
@@ -168,9 +217,8 @@ def _attribute(node: ast.stmt, doc: str, module: str) -> Attribute | None:
             declared = ""
         case _:
             return None
-    return Attribute(
-        ast.unparse(target).removeprefix("self."), doc, WIRE_TYPES.get(declared, declared), _value(value, module)
-    )
+    shown = WIRE_TYPES.get(declared) or _replace_internal_types(declared, module)
+    return Attribute(ast.unparse(target).removeprefix("self."), doc, shown, _value(value, module))
 
 
 def _method(node: FunctionNode, module: str) -> Member:
@@ -190,7 +238,8 @@ def _function(node: FunctionNode, module: str, *, is_method: bool) -> Function:
     parameters = list(_parameters(node.args, module))[is_method:]
     if parameters[:1] == ["/"]:
         del parameters[0]
-    returns, is_async = _annotation(node.returns), isinstance(node, ast.AsyncFunctionDef)
+    returns = _replace_internal_types(_annotation(node.returns), module)
+    is_async = isinstance(node, ast.AsyncFunctionDef)
     if any(name.endswith("contextmanager") for name in _decorators(node)):
         returns, is_async = re.sub(r"^(Async)?(Iterator|Generator)", r"Abstract\1ContextManager", returns), False
     elif awaited := re.fullmatch(r"Coroutine\[Any, Any, (.*)\]", returns):
@@ -205,7 +254,8 @@ def _parameters(arguments: ast.arguments, module: str) -> Iterator[str]:
     defaults.update(zip(reversed(positional), reversed(arguments.defaults), strict=False))
 
     def describe(argument: ast.arg) -> str:
-        return declare(argument.arg, _annotation(argument.annotation), _value(defaults.get(argument), module))
+        annotation = _replace_internal_types(_annotation(argument.annotation), module)
+        return declare(argument.arg, annotation, _value(defaults.get(argument), module))
 
     if arguments.posonlyargs:
         yield from (*map(describe, arguments.posonlyargs), "/")
@@ -229,7 +279,7 @@ def _annotation(node: ast.expr | None) -> str:
 
 
 def _value(node: ast.expr | None, module: str) -> str:
-    """Return the text of a value. A constant's name is replaced with its value if that is a short literal."""
+    """Return the text of a value. A constant is shown as its value if that is short, or as ``...`` if internal."""
     match node:
         case None:
             return ""
@@ -238,7 +288,7 @@ def _value(node: ast.expr | None, module: str) -> str:
         case ast.Name(name):
             value = vars(import_module(module)).get(name)
             is_literal = type(value) in (int, float, str, bytes) and len(repr(value)) <= LITERAL_LENGTH_MAX
-            text = repr(value) if is_literal else name
+            text = repr(value) if is_literal else "..." if _locate_internal(module, name) else name
         case _:
             text = ast.unparse(node)
     return text if '"' in text else text.replace("'", '"')

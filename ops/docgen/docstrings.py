@@ -8,6 +8,12 @@ from typing import Final
 
 WIDTH: Final = 120
 
+REGION: Final = re.compile(
+    r"(?P<start><!-- ops/generate writes the docstrings of:\n(?P<names>.*?)-->).*?(?P<end><!-- end of docstrings -->)",
+    re.DOTALL,
+)
+"""A part of a page that is generated from the docstrings of the ``names`` in its opening comment."""
+
 _LITERAL_BLOCK: Final = re.compile(r"::\n\n((?: {4}.*\n|\n)+)")
 _SECTION: Final = re.compile(r"(Args|Raises|Invariants):\n(.*)", re.DOTALL)
 _LIST_ITEM: Final = re.compile(r"^(- |\d+\. )", re.MULTILINE)

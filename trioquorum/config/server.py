@@ -26,6 +26,7 @@ PEER_ID_353_MAX: Final = 127
 """
 
 STANDALONE_CLIENT: Final = Address("tcp", "127.0.0.1", 2181)
+"""The default client address of a standalone server."""
 
 _MIN_TIMEOUT_TICKS: Final = 2
 
@@ -33,7 +34,7 @@ _MAX_TIMEOUT_TICKS: Final = 20
 
 
 class PeerSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """One member of the ensemble (ZooKeeper's ``QuorumServer``).
+    """One member of the ensemble.
 
     ``client``, ``secure_client`` (TLS) and ``admin`` are the addresses of the peer's ports, or None if it has no such
     port. ``observer_master`` is an optional address at which observers can replicate from this peer while it is a

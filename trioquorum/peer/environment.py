@@ -75,10 +75,15 @@ class Surroundings(msgspec.Struct, kw_only=True):
     """
 
     transports: Transports = msgspec.field(default_factory=Transports)
+    """The transports with which the peer listens and connects."""
     rng: random.Random = msgspec.field(default_factory=fresh_random)
+    """The source of random numbers."""
     wall_ms: Callable[[], int] = wall_clock_ms
+    """Returns the time of day, in milliseconds since 1970."""
     cpu_s: Callable[[], float] = thread_cpu_s
+    """Returns the CPU time of the peer's thread, in seconds."""
     nonce: Callable[[], str] = fresh_nonce
+    """Returns a new nonce for a login."""
     disks: tuple[Disk, Disk] | None = None
     on_members: Callable[[Members], object] = _no_hook
     on_database: Callable[[Database], object] = _no_hook

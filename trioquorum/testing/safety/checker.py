@@ -35,6 +35,7 @@ class Safety:
 
     def __init__(self, peers: Mapping[int, Watched] | None = None) -> None:
         self.broken: InvariantViolation | None = None
+        """The first violation, if any."""
         self._peers = peers
         self._history = DeliveryChecker(self._delivered)
         self._roles = Roles()
