@@ -49,7 +49,7 @@ def _render_region(region: re.Match[str]) -> str:
 def _describe(name: str) -> Iterator[str]:
     parent, _, short = name.rpartition(".")
     if inspect.isclass(owner := resolve_name(parent)):
-        yield _describe_member(name, owner, read_members(owner)[short], "- ")
+        yield _describe_member(name, read_members(owner)[short], "- ")
     elif inspect.isclass(value := resolve_name(name)):
         yield from _describe_class(name, value)
     elif inspect.isroutine(value):
@@ -66,21 +66,15 @@ def _describe_class(name: str, kind: type) -> Iterator[str]:
     parameters = read_constructor(kind)
     yield _format_item(_format_call(name, parameters) if parameters else name, read_docstring(kind))
     for member in read_members(kind).values():
-        yield _describe_member(member.name, kind, member, "  - ")
+        yield _describe_member(member.name, member, "  - ")
 
 
-def _describe_member(label: str, kind: type, member: Member, marker: str) -> str:
-    """Return the item of a member. One without a docstring gets the sentence about it in its class's docstring."""
+def _describe_member(label: str, member: Member, marker: str) -> str:
     if isinstance(member, Alias):
         return _format_item(label, f"An alias of ``{member.target}``.", marker)
     if isinstance(member, Function):
         label = f"{'async ' if member.is_async else ''}{_format_call(label, member.parameters)}"
-    mentions = (each for each in _split_sentences(read_docstring(kind)) if f"``{member.name}``" in each)
-    return _format_item(label, member.doc or next(mentions, ""), marker)
-
-
-def _split_sentences(doc: str) -> list[str]:
-    return re.split(r"(?<=\.)\s+", doc)
+    return _format_item(label, member.doc, marker)
 
 
 def _format_call(name: str, parameters: Sequence[str]) -> str:
@@ -90,7 +84,8 @@ def _format_call(name: str, parameters: Sequence[str]) -> str:
 def _format_item(label: str, doc: str, marker: str = "- ") -> str:
     if not doc:
         raise LookupError(f"{label} needs a docstring, because {PAGE.name} gives its meaning")
-    return wrap(f"`{label}`: {_split_sentences(doc)[0].replace('``', '`')}", marker)
+    summary = re.split(r"(?<=\.)\s", doc)[0].replace("``", "`")
+    return wrap(f"`{label}`: {summary}", marker)
 
 
 if __name__ == "__main__":

@@ -51,7 +51,11 @@ def takeover(
     auth_file: AuthFileOption = None,
     dry_run: DryRun = False,
 ) -> None:
-    """Migrate a live ZooKeeper ensemble to trioquorum, or back. Without --go, only report what would prevent it."""
+    """Migrate a live ZooKeeper ensemble to trioquorum, or back. Without --go, only report what would prevent it.
+
+    The migration stops if a new server no longer requires the login that ZooKeeper required. It also stops if a new
+    server that has only a TLS port no longer requires a client certificate.
+    """
     to: Kind = "ZooKeeper" if back else "trioquorum"
     with reporting_errors():
         if (stop is None) != (start is None) or (stop is not None and not go):

@@ -51,27 +51,7 @@ def _no_hook(_: object) -> None:
 class Surroundings(msgspec.Struct, kw_only=True):
     """A peer's environment: the external dependencies that tests and the simulator replace.
 
-    ``disks`` is a pair of disk objects, such as simulated ones, that the peer uses instead of its configured
-    directories. The first stores snapshots and epochs, and the second stores transaction logs; they may be the same
-    object.
-
-    ``measure_memory`` is a function that the peer calls instead of measuring its process's memory; ``None`` as its
-    result simulates a failed measurement. ``oracle`` is a function that the peer calls instead of reading the file
-    ``oracle_path``, which decides whether one of two voters may continue alone.
-
-    The ``on_*`` callbacks give a test access to the peer's internal objects. ``on_members`` receives the list of
-    servers and ``on_database`` the stored data, once they are loaded. ``on_service`` receives the object that processes
-    requests, each time the peer becomes the leader. ``on_client_side`` receives the object that manages its client
-    connections.
-
-    ``leadership`` is an object through which you can ask a leading peer to hand over to another peer. A leader that is
-    too slow normally does so by itself. Set ``shares_process`` to prevent that if all peers run in one process, where
-    no other peer would be faster.
-
-    ``may_found`` is a function that returns whether peers without data may start a new ensemble now.
-    ``trioquorum.cluster`` uses it to avoid starting a second ensemble beside an existing one. An ensemble that starts
-    this way derives its first epoch from the current time, so its zxids exceed those of an earlier ensemble whose data
-    was lost.
+    The ``on_*`` callbacks give a test access to the peer's internal objects.
     """
 
     transports: Transports = msgspec.field(default_factory=Transports)
@@ -85,15 +65,33 @@ class Surroundings(msgspec.Struct, kw_only=True):
     nonce: Callable[[], str] = fresh_nonce
     """Returns a new nonce for a login."""
     disks: tuple[Disk, Disk] | None = None
+    """Two disks, such as simulated ones, that the peer uses instead of its configured directories.
+
+    The first stores snapshots and epochs, and the second stores transaction logs; they may be the same object.
+    """
     on_members: Callable[[Members], object] = _no_hook
+    """Receives the list of servers, once it is loaded."""
     on_database: Callable[[Database], object] = _no_hook
+    """Receives the stored data, once it is loaded."""
     on_service: Callable[[LeaderService], object] = _no_hook
+    """Receives the object that processes requests, each time the peer becomes the leader."""
     on_client_side: Callable[[ClientSide], object] = _no_hook
+    """Receives the object that manages the peer's client connections."""
     oracle: OracleQuery | None = None
+    """Replaces the file ``oracle_path``, which decides whether one of two voters may continue alone."""
     measure_memory: Callable[[], MemoryUsage | None] | None = None
+    """Replaces the measurement of the process's memory; the result ``None`` simulates a failure."""
     leadership: Leadership = msgspec.field(default_factory=Leadership)
+    """An object through which you can ask a leading peer to hand over to another peer."""
     shares_process: bool = False
+    """Prevents a slow leader from handing over, because all peers run in one process and none would be faster."""
     may_found: Callable[[], bool] | None = None
+    """Returns whether peers without data may start a new ensemble now.
+
+    ``trioquorum.cluster`` uses it to avoid starting a second ensemble beside an existing one. An ensemble that starts
+    this way derives its first epoch from the current time, so its zxids exceed those of an earlier ensemble whose data
+    was lost.
+    """
 
 
 def memory_usage(config: ServerConfig, env: Surroundings, children: Collection[int] = ()) -> MemoryUsage | None:

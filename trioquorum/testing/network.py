@@ -29,12 +29,10 @@ Tap = Callable[[tuple[str, str], int, bool, bytes, int], None]
 
 
 class Network(Protocol):
-    """The network of an in-memory ensemble, such as ``trioquorum_transports.memory.MemoryNetwork``.
-
-    ``tap`` is called with every frame as it is sent; its exceptions propagate to the sender.
-    """
+    """The network of an in-memory ensemble, such as ``trioquorum_transports.memory.MemoryNetwork``."""
 
     tap: Tap | None
+    """A function that is called with every frame as it is sent; its exceptions propagate to the sender."""
 
     def transport(self, node: str) -> Transport:
         """Return the transport of one node."""

@@ -71,6 +71,9 @@ class ZooKeeper:
     the leader (``init_limit_ticks``). The number of connections from one address is unlimited. With
     ``extended_types_enabled`` in a dict of settings, empty containers and expired TTL znodes are deleted every 100 ms.
 
+    A leader change disconnects every client. To keep connections as a real server does, set ``keep_connections=True``.
+    Servers keep them for only one tick while they wait for a new leader, so also set ``tick_time_ms=2000``.
+
     An overloaded test machine does not cause a leader election: a peer times out only if your test pauses it or cuts it
     off. Sessions expire later on such a machine.
 
