@@ -42,7 +42,10 @@ def test_retry_raises_and_the_session_survives(server, crowded, backend):
 
 @pytest.mark.realtime
 def test_blocking_retry_raises(server, crowded):
-    with blocking.Client(server.hosts, request_bytes_max=2000) as client, pytest.raises(ConnectionLoss, match="limit"):
+    with (
+        blocking.Client(server.hosts, request_bytes_max=2000) as client,
+        pytest.raises(ConnectionLoss, match="request_bytes_max"),
+    ):
         client.retry(client.get_children, f"{crowded}/b")
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from trioquorum.client.client import Client
 from trioquorum.client.core import State
@@ -28,6 +29,9 @@ BACKLOG_MIN: Final = 64
 
 IDLE_S: Final = 10.0
 
+SORT_SLICE: Final = 5000
+"""Entries that are sorted between two checkpoints, so that a long backlog does not delay the client's heartbeats."""
+
 _PRIORITY: Final = re.compile(r"^entry-(\d{3})-")
 
 
@@ -42,6 +46,12 @@ class QueueIndex:
         self._heap: list[tuple[int, int, str]] = []  # stale items are dropped when they reach the top
         self._buffered: list[WatchEvent] | None = []  # events that arrive while loading
         self._scope = anyio.CancelScope()
+        self._is_outdated = False
+        self.listed = anyio.Event()
+        """Set when the load needs no further reply from the server."""
+        self.settled = anyio.Event()
+        """Set when the load has succeeded or failed."""
+        self.failure: RequestFailed | None = None
 
     @classmethod
     def find(cls, session: Client, path: str) -> QueueIndex | None:
@@ -53,12 +63,14 @@ class QueueIndex:
         return index
 
     @classmethod
-    def start(cls, session: Client, path: str) -> None:
-        """Load an index of the queue at ``path`` in the background, unless the client has one."""
-        indexes = session.shared_session.recipe_state
+    def start(cls, session: Client, path: str) -> QueueIndex:
+        """Return the client's index of the queue at ``path``. If there is none, load one in the background."""
+        indexes: dict[str, QueueIndex] = session.shared_session.recipe_state
         if session.chroot + path not in indexes:
             indexes[session.chroot + path] = index = cls(session, path)
-            session.go_on(index._follow)
+            if not session.shared_session.lifecycle.go_on(index._follow):
+                index.stop()
+        return indexes[session.chroot + path]
 
     def first_unclaimed(self, count: int) -> list[str]:
         """Return the names of the next entries to take, at most ``count``."""
@@ -74,30 +86,47 @@ class QueueIndex:
     def stop(self) -> None:
         """Drop the index."""
         self._scope.cancel()
+        self.listed.set()
+        self.settled.set()
 
     async def _follow(self) -> None:
         session, supported = self._session, True
         try:
             with self._scope, session.listen(self._on_state):
-                await session.add_watch(self._path, self._on_event, recursive=True)
-                self._entries = set(await session.get_children(f"{self._path}/entries"))
-                self._claimed = set(await session.get_children(f"{self._path}/taken"))
-                self._heap = sorted(map(sort_key, self._entries))
-                buffered, self._buffered = self._buffered or [], None
-                for event in buffered:
-                    self._on_event(event)
-                self._scope.deadline = anyio.current_time() + IDLE_S
-                await anyio.sleep_forever()
+                await self._load()
+                if not self._is_outdated:
+                    self._scope.deadline = anyio.current_time() + IDLE_S
+                    self.settled.set()
+                    await anyio.sleep_forever()
         except RequestFailed as error:
+            self.failure = error
             supported = error.code is not Code.UNIMPLEMENTED  # Servers before 3.6: keep this entry, and never retry.
-        self.stop()
+        finally:
+            self.stop()
         with suppress(RequestFailed):
             if supported:
                 del session.shared_session.recipe_state[session.chroot + self._path]
                 await session.remove_watch(self._path, recursive=True, watcher=self._on_event)
 
+    async def _load(self) -> None:
+        session = self._session
+        await session.add_watch(self._path, self._on_event, recursive=True)
+        self._is_outdated = False  # The lists below include all changes up to here.
+        names = await session.get_children(f"{self._path}/entries")
+        self._claimed = set(await session.get_children(f"{self._path}/taken"))
+        self.listed.set()
+        for number, name in enumerate(names, 1):
+            self._entries.add(name)
+            heapq.heappush(self._heap, sort_key(name))
+            if number % SORT_SLICE == 0:
+                await checkpoint()
+        buffered, self._buffered = self._buffered or [], None
+        for event in buffered:
+            self._on_event(event)
+
     def _on_state(self, _: State) -> None:
         """Drop the index, because a recursive watch does not report changes made during a disconnection."""
+        self._is_outdated = True
         if self._buffered is None:
             self.stop()
 

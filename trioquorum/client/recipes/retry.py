@@ -64,6 +64,17 @@ def abandon_watch(client: Client, path: str, watcher: Watcher) -> None:
     client.shared_session.lifecycle.release_soon(partial(client._remove_unused_watches, path))
 
 
+def find_shared_limit(client: Client, purpose: str, tasks_max: int) -> anyio.Semaphore:
+    """Return the semaphore that lets at most ``tasks_max`` tasks of a client do the work ``purpose`` at once.
+
+    Thousands of tasks that start the same work together would block the event loop, and delay the client's heartbeats.
+    """
+    limits = client.shared_session.recipe_limits
+    if (limit := limits.get(purpose)) is None:
+        limit = limits[purpose] = anyio.Semaphore(tasks_max, fast_acquire=True)
+    return limit
+
+
 async def wait_writable(client: Client) -> None:
     """Wait until ``client`` has a session on a server that accepts writes; raise if the session has ended."""
     await client.shared_session.wait_writable(client._pinned_core)
