@@ -145,6 +145,30 @@ def test_world_readable_config_warns_only_with_sasl_passwords(tmp_path: Path) ->
         assert len(list(config_warnings(server, tmp_path / "file"))) == expected
 
 
+@pytest.mark.parametrize("key", ["ssl.keyStore.password", "DigestAuthenticationProvider.superDigest"])
+@pytest.mark.parametrize(
+    ("file", "line", "named"),
+    [
+        ("zoo.cfg", "{key}={value}", ["zoo.cfg"]),
+        ("zookeeper-env.sh", "SERVER_JVMFLAGS=-Dzookeeper.{key}={value}", ["zookeeper-env.sh"]),
+        ("java.env", "JVMFLAGS=-Dzookeeper.{key}={value}", ["java.env"]),
+        ("java.env", "JVMFLAGS=-Dzookeeper.{key}=$SECRET", []),
+    ],
+)
+def test_warning_names_the_file_that_holds_the_secret(tmp_path: Path, key, file, line, named) -> None:
+    zoo_cfg = tmp_path / "zoo.cfg"
+    zoo_cfg.write_text(
+        f"dataDir={tmp_path}/data\nsecureClientPort=2281\nssl.clientAuth=none\nssl.keyStore.location=k.pem\n"
+    )
+    with (tmp_path / file).open("a") as stream:
+        print(line.format(key=key, value=DIGEST), file=stream)
+    for each in (zoo_cfg, tmp_path / file):
+        each.chmod(0o644)
+    server, warnings = load_zoo_cfg(zoo_cfg, environment={} if named else {"SECRET": DIGEST})
+    found = [line.split()[0] for line in (*warnings, *config_warnings(server, zoo_cfg)) if "holds a secret" in line]
+    assert found == [str(tmp_path / name) for name in named]
+
+
 def test_deleted_config_file_is_not_read_again(tmp_path: Path) -> None:
     """A program may load a temporary file with passwords, delete it, and only then start its server."""
     server = written_config(tmp_path, auth=AuthSettings(sasl_users={"ann": "a secret"}))

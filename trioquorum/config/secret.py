@@ -1,5 +1,6 @@
 """The type of passwords, tokens and digests in the configuration."""
 
+import re
 from functools import cache
 from typing import Annotated, Final, get_args
 
@@ -32,6 +33,11 @@ def wrap_secrets(settings: msgspec.Struct) -> None:
         if value:
             wrapped = Secret(value) if isinstance(value, str) else {key: Secret(each) for key, each in value.items()}
             msgspec.structs.force_setattr(settings, name, wrapped)
+
+
+def is_secret_key(key: str) -> bool:
+    """Return whether a key of a ``zoo.cfg``, or a Java system property, has a secret as its value."""
+    return re.search(r"(?i)(password|super_?digest)$", key) is not None
 
 
 @cache
