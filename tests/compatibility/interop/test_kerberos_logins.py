@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import anyio
@@ -562,16 +563,20 @@ def test_refused_key_is_tried_seven_times_in_a_day_and_again_when_the_file_chang
 
     def try_key(minute):
         monkeypatch.setattr(keytab_module, "elapsed_s", lambda: 60.0 * minute)
-        with pytest.raises(keytab_module.KeytabFailed, match="outdated"):
+        with pytest.raises(keytab_module.KeytabFailed, match=r"outdated.*touch the keytab") as failure:
             keytab.find_credentials(account.principal)
+        return datetime.fromisoformat(re.search(r"due at (.*) UTC", str(failure.value))[1]).replace(tzinfo=UTC)
 
     for minute in (0, 0.9, 1, 4.9, 5, 20, 21, 84, 85, 340, 341, 1364, 1365, 1440):
         try_key(minute)
         minutes += [minute] * (account.count_failures() - len(minutes))
     assert minutes == [0, 1, 5, 21, 85, 341, 1365]
     os.utime(account.keytab)
-    for minute in (1440, 1440.9, 1441):
-        try_key(minute)
+    start = datetime.now(UTC).replace(microsecond=0)
+    first, during_pause, second = map(try_key, (1440, 1440.9, 1441))
+    assert first == during_pause
+    for due, pause_minutes in ((first, 1), (second, 4)):
+        assert start <= due - timedelta(minutes=pause_minutes) <= datetime.now(UTC)
     assert account.count_failures() == 9
 
 

@@ -19,6 +19,7 @@ import math
 import os
 import secrets
 import threading  # noqa: TID251 - the library blocks, so it runs in the threads of ``Lookup``
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from operator import itemgetter
@@ -187,11 +188,16 @@ class Keytab:
             if (code := find_code(error)) in _WRONG_KEY:
                 pause_s, advice = WRONG_KEY_PAUSE_S * 4**self._wrong_keys, "its key is outdated or wrong, so replace it"
                 self._wrong_keys += 1
+                # A countdown would change the text, and the client logs every new text as a warning.
+                due_at = time.gmtime(time.time() + pause_s)  # noqa: TID251 - only for the message
+                due = time.strftime("at %Y-%m-%d %H:%M:%S UTC", due_at)
             elif code in _UNUSABLE_ACCOUNT:
                 pause_s, advice = ACCOUNT_PAUSE_S, "check whether its account is locked, expired or deleted"
+                due = f"within {pause_s:g} s"
             else:
                 raise
-            self._refusal = f"the KDC refused the keytab {self._name} ({describe_error(error)}); {advice}"
+            retry = f"the next attempt is due {due}, or as soon as you replace or touch the keytab"
+            self._refusal = f"the KDC refused the keytab {self._name} ({describe_error(error)}); {advice}; {retry}"
             self._refused_version, self._retry_at = version, elapsed_s() + pause_s
             raise KeytabFailed(self._refusal) from None
 
