@@ -1,12 +1,16 @@
 """The servers survive the simulator's faults of single ports and frames."""
 
+from pathlib import Path
+
+import msgspec
 import pytest
 
 from tests.kit.samples import sample
 from tests.simulator.directed_plans import LINK_FAULT_PLANS as PLANS, directed_plan
 from tests.simulator.leader_changes import fault
 from trioquorum.simulator.campaign import Choice
-from trioquorum.simulator.plan import DATA_LOSSES, FAILED_WINNER, LINK_FAULTS, parse_fault_kinds
+from trioquorum.simulator.faults.links import DOCUMENTED_LIMIT, RULE, SLOW_RECOVERIES
+from trioquorum.simulator.plan import DATA_LOSSES, FAILED_WINNER, LINK_FAULTS, Plan, parse_fault_kinds
 from trioquorum.simulator.simulation import simulate
 
 
@@ -15,6 +19,31 @@ def test_run_survives_link_fault(name):
     report = simulate(PLANS[name])
     assert report.failure is None, report.failure
     assert bool(report.counts["frames changed"]) == (name == "byte")
+
+
+def simulate_saved(name):
+    return simulate(msgspec.json.decode((Path(__file__).parent / f"failures/{name}.json").read_bytes(), type=Plan))
+
+
+@pytest.mark.long
+def test_report_names_the_limit_of_a_leader_that_stays_behind_a_black_hole():
+    report = simulate_saved("followers-stall-in-turn-behind-a-black-hole")
+    assert f"{RULE} ({DOCUMENTED_LIMIT})" in report.failure.what
+
+
+@pytest.mark.long
+def test_report_counts_a_recovery_that_stalled_snapshots_have_delayed():
+    report = simulate_saved("snapshots-stall-in-two-terms-behind-a-black-hole")
+    assert report.failure is None, report.failure
+    assert report.counts[SLOW_RECOVERIES]
+
+
+@pytest.mark.long
+def test_winner_that_never_withdraws_is_not_reported_as_a_documented_limit(monkeypatch):
+    monkeypatch.setattr("trioquorum.zab.retry_policy.RetryPolicy.take_withdrawal", lambda *_: None)
+    what = simulate_saved("snapshots-stall-in-two-terms-behind-a-black-hole").failure.what
+    assert RULE in what
+    assert DOCUMENTED_LIMIT not in what
 
 
 @pytest.mark.long

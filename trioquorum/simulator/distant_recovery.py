@@ -23,7 +23,7 @@ from trioquorum.simulator.trace import Trace
 from trioquorum.simulator.tuning import LOCAL_DELAY_S
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
-from trioquorum.testing.network import new_network
+from trioquorum.testing.network import SimulatedNetwork, new_network
 
 RULE: Final = "voters that have lost data find a leader with a distant voter"
 SERVING_TIMEOUT_S: Final = 60.0
@@ -66,14 +66,15 @@ async def check(plan: Plan, counts: Counter[str], trace: Trace) -> None:
             flush_s=plan.flush_s,
         )
         counts["starts with the data on a distant voter"] += 1
-        async with open_ensemble(
-            new_network(), peers=plan.peers, flush_latency_s=plan.flush_s, seed=plan.seed
-        ) as ensemble:
+        network = new_network()
+        async with open_ensemble(network, peers=plan.peers, flush_latency_s=plan.flush_s, seed=plan.seed) as ensemble:
             ensemble.subscribe(lambda peer, event: trace.add(trio.current_time(), peer, event))
-            await recover(ensemble, start, rng, within_s=SERVING_TIMEOUT_S)
+            await recover(ensemble, network, start, rng, within_s=SERVING_TIMEOUT_S)
 
 
-async def recover(ensemble: MemoryEnsemble, start: DistantStart, rng: random.Random, *, within_s: float) -> float:
+async def recover(
+    ensemble: MemoryEnsemble, network: SimulatedNetwork, start: DistantStart, rng: random.Random, *, within_s: float
+) -> float:
     """Take a running ``ensemble`` through ``start``, and return the time until all voters serve.
 
     Raises:
@@ -92,9 +93,9 @@ async def recover(ensemble: MemoryEnsemble, start: DistantStart, rng: random.Ran
         ensemble.safety.wiped(peer)
     for a, b in combinations(ensemble.peers.values(), 2):
         if start.far in (a.id, b.id):
-            ensemble.network.delay(a.node, b.node, start.delay_s, jitter_s=start.jitter_s, random=rng)
+            network.delay(a.node, b.node, start.delay_s, jitter_s=start.jitter_s, random=rng)
         else:
-            ensemble.network.delay(a.node, b.node, LOCAL_DELAY_S)
+            network.delay(a.node, b.node, LOCAL_DELAY_S)
     ensemble.tell(NEMESIS_PEER_ID, FaultInjected(fault="distant recovery", what=str(start)))
     began = trio.current_time()
     await ensemble.start()

@@ -33,7 +33,7 @@ async def measure_start(disks, delay_ms, jitter_ms, flush_ms, within_s=20):
     times = {"delay_s": delay_ms / 1000, "jitter_s": jitter_ms / 1000, "flush_s": flush_ms / 1000}
     start = DistantStart(far=voters, lagging=lagging, empty=empty, **times)
     async with open_ensemble(MemoryNetwork(), peers=voters, flush_latency_s=start.flush_s) as ensemble:
-        return await recover(ensemble, start, random.Random(1), within_s=within_s)
+        return await recover(ensemble, ensemble.network, start, random.Random(1), within_s=within_s)
 
 
 @pytest.mark.parametrize(("disks", "delay_ms", "jitter_ms", "flush_ms"), sample(STARTS, quick=QUICK, long=IN_CI))

@@ -5,12 +5,14 @@ phase is usually shorter than a failed term and the next election. So ``check`` 
 and keeps it until writes have succeeded.
 """
 
+import math
 import random
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from trioquorum.events import Event, LearnerSyncing
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.simulator.faults.lists import replace_disk
 from trioquorum.simulator.faults.network import extend_detection_time, heartbeat_timeout_s
@@ -18,7 +20,7 @@ from trioquorum.simulator.faulty_links import BlockedPort, ByteNoise, MtuBlackHo
 from trioquorum.simulator.gray_failures import ELECTION_S, HOPS, write_repeatedly
 from trioquorum.simulator.nemesis import Nemesis, chosen
 from trioquorum.simulator.plan import FAILED_WINNER, PATH_FAULTS, Fault
-from trioquorum.testing.ensemble import WAIT_S
+from trioquorum.testing.ensemble import WAIT_S, MemoryEnsemble
 
 RULE: Final = "one badly connected server does not stop writes"
 LAST_COPY_RULE: Final = "a write survives the withdrawal of the servers that have it"
@@ -35,6 +37,20 @@ HIGHEST_ID_SHARE: Final = 0.7
 
 FAILED_TERMS: Final = 3
 """Number of terms that may time out before writes continue (limits.md, Slow failover and lost locks)."""
+
+STALLED_SNAPSHOT_TIMEOUTS: Final = 6
+"""Number of initLimit timeouts until writes continue, if a winner's snapshots stall (quorum-protocol §5.6).
+
+Its first withdrawal can miss a voter, so it may fail in two terms. Each lasts up to two timeouts, because a voter can
+join one timeout late, and its transfer then extends the term. The voters may also be stuck in a transfer for one
+timeout before the first term, and for one after the second.
+"""
+
+DOCUMENTED_LIMIT: Final = (
+    "this is a documented limit: a leader whose network drops large packets stays, or is elected again; "
+    "see limits.md, Slow failover and lost locks"
+)
+SLOW_RECOVERIES: Final = "recoveries delayed by a documented limit: a winner whose network drops its snapshots"
 
 
 async def blocked_port(nemesis: Nemesis, fault: Fault) -> None:
@@ -127,7 +143,7 @@ async def _check_progress(nemesis: Nemesis, fault: Fault) -> None:
         return  # Writes may wait for a badly connected server that every quorum needs (failover.md).
     link_fault = _draw_link_fault(nemesis, fault)
     is_mtu = isinstance(link_fault, MtuBlackHole)
-    data, within_s = rng.randbytes(max(FRAME_BYTES) if is_mtu else 1), _recovery_bound_s(nemesis)
+    data = rng.randbytes(max(FRAME_BYTES) if is_mtu else 1)
     answered: list[float] = []
     nemesis.tell(fault.kind, str(link_fault))
     with nemesis.links.apply(link_fault):
@@ -139,13 +155,46 @@ async def _check_progress(nemesis: Nemesis, fault: Fault) -> None:
                 await trio.sleep(rng.uniform(0, tick_s))
                 peer = (ensemble.leader() if restarts_leader else None) or rng.choice(healthy)
                 await _restart(nemesis, peer, rng.uniform(0, 12 * tick_s), crashes=rng.random() < 0.6)
-                answered.clear()
-                began = round(trio.current_time(), 3)
-                with suppress(trio.TooSlowError):
-                    await ensemble.wait_until(lambda: bool(answered), within_s)
-                invariant(bool(answered), RULE, asked_at=began, within_s=round(within_s, 3), fault=str(link_fault))
+                await _require_write(nemesis, link_fault, answered)
             nursery.cancel_scope.cancel(reason="writes have continued")
     await _wait_until_repaired(nemesis)
+
+
+async def _require_write(nemesis: Nemesis, link_fault: BlockedPort | MtuBlackHole, answered: list[float]) -> None:
+    """Wait until a new write is ``answered``. If the documented limit of an MTU black hole delays it, report that."""
+    ensemble, began, within_s = nemesis.ensemble, trio.current_time(), _recovery_bound_s(nemesis)
+    monitor = _BlackHoleMonitor(ensemble, link_fault)
+    answered.clear()
+    unsubscribe = ensemble.subscribe(monitor.on_event)
+    with suppress(trio.TooSlowError):
+        await ensemble.wait_until(lambda: bool(answered), within_s)
+    if not answered and monitor.has_stalled_snapshots:
+        nemesis.counts[SLOW_RECOVERIES] += 1
+        within_s = _recovery_bound_s(nemesis, STALLED_SNAPSHOT_TIMEOUTS)
+        with suppress(trio.TooSlowError):
+            await ensemble.wait_until(lambda: bool(answered), began + within_s - trio.current_time())
+    unsubscribe()
+    still_leads = trio.current_time() - monitor.led_at <= _recovery_bound_s(nemesis, 1)
+    facts = {"asked_at": round(began, 3), "within_s": round(within_s, 3), "fault": str(link_fault)}
+    invariant(bool(answered), f"{RULE} ({DOCUMENTED_LIMIT})" if still_leads else RULE, **facts)
+
+
+class _BlackHoleMonitor:
+    """Records how the peer behind an MTU black hole leads. For any other fault it records nothing."""
+
+    def __init__(self, ensemble: MemoryEnsemble, link_fault: BlockedPort | MtuBlackHole) -> None:
+        self._ensemble = ensemble
+        self._victim = link_fault.peer if isinstance(link_fault, MtuBlackHole) else None
+        self.led_at = -math.inf  # the time of its last event as an established leader
+        self.has_stalled_snapshots = False  # it needed a snapshot transfer to establish a term
+
+    def on_event(self, peer: int, event: Event) -> None:
+        if peer != self._victim:
+            return
+        if self._ensemble.leader() == peer:
+            self.led_at = trio.current_time()
+        elif isinstance(event, LearnerSyncing) and event.mode == "SNAP":
+            self.has_stalled_snapshots |= self._ensemble.peers[peer].established is None
 
 
 async def _restart(nemesis: Nemesis, peer: int, downtime_s: float, *, crashes: bool) -> None:
@@ -191,8 +240,8 @@ async def _wait_until_repaired(nemesis: Nemesis) -> int:
     return await nemesis.ensemble.wait_serving(within_s=WAIT_S + _recovery_bound_s(nemesis))
 
 
-def _recovery_bound_s(nemesis: Nemesis) -> float:
-    """Return the time for detecting a stalled link, and for ``FAILED_TERMS`` terms and their elections."""
+def _recovery_bound_s(nemesis: Nemesis, timeouts: int = FAILED_TERMS) -> float:
+    """Return the time for detecting a stalled link, and for this many initLimit ``timeouts`` and their elections."""
     plan, config = nemesis.plan, nemesis.ensemble.peers[1].config
     term_s = config.init_limit_ticks * config.tick_time_ms / 1000
-    return heartbeat_timeout_s(plan) + FAILED_TERMS * (term_s + ELECTION_S) + HOPS * (plan.delay_s + plan.flush_s)
+    return heartbeat_timeout_s(plan) + timeouts * (term_s + ELECTION_S) + HOPS * (plan.delay_s + plan.flush_s)
