@@ -138,7 +138,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """
 
     slice_write_nodes: int = SLICE_WRITE_NODES
-    """The number of znodes that a multi or a session's cleanup processes before other clients get a turn."""
+    """The number of znodes that a multi or a session's cleanup processes before other clients get a turn.
+
+    Other clients also get a turn after a hundred times this number of watch events.
+    """
 
     epoch_txns_max: int = 0xFFFFFFFE
     """Maximum transactions per epoch; after that the leader starts a new epoch."""

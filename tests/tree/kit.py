@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import struct
 from collections.abc import Sequence
 
 from librt.strings import BytesWriter
@@ -78,6 +79,12 @@ class Connection:
         self.events.append((event_type, path, zxid))
         # 3.8, whose answers were recorded, put no zxid into events.
         self.out.append(event_frame(event_type, path, -1)[4:])
+
+    def notify_all(self, frames: bytes, count: int) -> None:
+        events = decode_events(frames)
+        assert len(events) == count
+        for event in events:
+            self.notify(*event)
 
 
 class Server:
@@ -272,3 +279,13 @@ def set_watches(tree, requested, watcher):
     for _ in reads.set_watches_in_slices(tree, requested, watcher):
         pass
     return b""
+
+
+def decode_events(frames: bytes) -> list[tuple[int, str, int]]:
+    """Return the type, path and zxid of each event in a batch."""
+    events, at = [], 0
+    while at < len(frames):
+        size, _, zxid, _, event_type = struct.unpack_from(">iiqii", frames, at)
+        events.append((event_type, frames[at + 32 : at + 4 + size].decode(), zxid))
+        at += 4 + size
+    return events

@@ -4,6 +4,7 @@ from zlib import crc32
 
 import pytest
 
+from tests.tree.kit import decode_events
 from trioquorum.limits import SLICE_WRITE_NODES
 from trioquorum.tree.apply import LongTxn, apply_txn, is_long
 from trioquorum.tree.data_tree import DataTree
@@ -38,6 +39,9 @@ class Listener:
 
     def notify(self, event_type, path, zxid):
         self.notifications.append((event_type, path, zxid))
+
+    def notify_all(self, frames, count):
+        self.notifications += decode_events(frames)
 
 
 def create(path, data=b"", *, ephemeral=False):

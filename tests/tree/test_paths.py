@@ -1,6 +1,6 @@
 import pytest
 
-from trioquorum.tree.paths import parent_of, sequence_suffix, validate_path
+from trioquorum.tree.paths import MISSES_CHARS_MAX, AncestorSearch, parent_of, sequence_suffix, validate_path
 
 
 @pytest.mark.parametrize(
@@ -33,3 +33,29 @@ def test_sequence_suffix_matches_java() -> None:
     assert [sequence_suffix(n) for n in numbers] == [
         "0000000007", "0000000000", "2147483647", "-000000001", "-2147483648",
     ]  # fmt: skip
+
+
+class CountedRoots(set):
+    lookups = 0
+
+    def __contains__(self, path):
+        self.lookups += 1
+        return super().__contains__(path)
+
+
+@pytest.mark.parametrize("depth", [3, 30])
+def test_ancestor_search_walks_up_from_a_path_only_once(depth):
+    roots, path = CountedRoots({"/other"}), "/a" * depth
+    search = AncestorSearch(roots)
+    assert [search.covers(path) for _ in range(3)] == [False] * 3
+    assert roots.lookups == depth + 1
+    roots.add("/a/a")
+    search.reset()
+    assert [search.covers(each) for each in (path, "/a/a", "/a/ab", "/a", "/")] == [True, True, False, False, False]
+
+
+def test_ancestor_search_remembers_a_bounded_number_of_paths():
+    search = AncestorSearch({"/other"})
+    for number in range(MISSES_CHARS_MAX // 100):
+        assert not search.covers(f"/{number:0500}")
+    assert 0 < sum(map(len, search._misses)) <= MISSES_CHARS_MAX

@@ -205,6 +205,7 @@ def test_watch_table_matches_model(steps: list[tuple[str, str, int, int]]) -> No
                 w for w in range(3)
                 if plain.get((path, w), 0) or any(plain.get((p, w), 0) & Mode.RECURSIVE for p in above)
             }  # fmt: skip
+            assert table.is_watched(path) == bool(expected)
             notified = table.triggered(path)
             assert len(notified) == len(set(notified))
             assert {ears.index(ear) for ear in notified if isinstance(ear, Ear)} == expected
@@ -213,7 +214,9 @@ def test_watch_table_matches_model(steps: list[tuple[str, str, int, int]]) -> No
         plain = {key: held for key, held in plain.items() if held}
         assert table.count == len(plain)
         assert bool(table.by_path) == bool(plain)
-        assert table._recursive == sum(1 for held in plain.values() if held & Mode.RECURSIVE)
+        recursive = {(watched, ears.index(ear)) for watched, held in table._recursive.items() for ear in held}
+        assert recursive == {key for key, held in plain.items() if held & Mode.RECURSIVE}
+        assert all(table._recursive.values())
         for (watched, w), held in plain.items():
             assert table.modes(watched, ears[w]) == held
 
@@ -264,7 +267,7 @@ def test_large_watch_sets_are_removed_in_slices() -> None:
         assert before - len(table.by_path) <= WATCHES_PER_SLICE + 1
         steps += 1
     assert steps >= 20
-    assert (len(table.by_path), table._recursive, table.count) == (0, 0, 0)
+    assert (len(table.by_path), table._recursive, table.count) == (0, {}, 0)
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -13,6 +13,11 @@ slices, in the same order. Between slices the tree holds part of the transaction
 is false. No client may observe that state: every path that will change is added to ``touched`` before the first change,
 and ``pipeline/slices.py`` delays reads of these paths.
 
+A short multi or closeSession can block the loop too, if its znodes have thousands of watchers. Counting them in advance
+would slow down every such transaction on a server with many clients. So ``LongTxn`` applies it in one step, unless its
+events fill a slice. Only then are its paths added to ``touched``, before the first pause. The events of a multi or
+closeSession are sent in batches (``tree/watches.py``), all of them before ``last_zxid`` advances.
+
 ``LongTxn`` precomputes the expensive values and passes them to the next change in ``tree.summed`` (the checksum of
 large data) and ``tree.counted`` (the usage below the path of a new quota).
 """
@@ -28,6 +33,7 @@ from trioquorum.tree.digest import EAGER_CHECKSUM_BYTES, checksum_in_slices
 from trioquorum.tree.node import STAT_BYTES, NodeRecord, new_record, record_stat, ttl_owner
 from trioquorum.tree.paths import parent_of
 from trioquorum.tree.quotas import QUOTA_PREFIX, count_in_slices, stats_target
+from trioquorum.tree.watches import EventBatch
 from trioquorum.wire.jute import Record
 from trioquorum.wire.long_txn import is_long as is_long_record
 from trioquorum.wire.records import CONTAINER_OWNER, Op
@@ -41,6 +47,7 @@ from trioquorum.wire.txn import (
     DeleteTxn,
     ErrorTxn,
     MultiTxn,
+    Operation,
     SetAclTxn,
     SetDataTxn,
     Txn,
@@ -207,15 +214,39 @@ _BY_RECORD: Final[dict[type[Record], Callable[[DataTree, TxnHeader, int, Any], A
 
 
 def is_long(tree: DataTree, txn: Txn) -> bool:
-    """Return whether applying this transaction in one step would block the event loop."""
+    """Return whether applying this transaction in one step may block the event loop."""
+    if _is_large(tree, txn):
+        return True
+    if not tree.watches.data.by_path and not tree.watches.child.by_path:
+        return False
+    events = tree.watches.events_per_change_max()
+    record = txn.record
+    if type(record) is MultiTxn:
+        is_eventful = events * len(record.txns or ()) > tree.slice_events
+        return is_eventful and (txn.operations is not None or not has_failed(record))
+    return type(record) is CloseSessionTxn and events * _count_ephemerals(tree, txn, record) > tree.slice_events
+
+
+def _count_ephemerals(tree: DataTree, txn: Txn, record: CloseSessionTxn) -> int:
+    return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ())))
+
+
+def _is_large(tree: DataTree, txn: Txn) -> bool:
+    """Return whether this transaction takes more than one slice, even if it triggers no watch."""
     if txn.operations is not None:
         return False
     record = txn.record
     if type(record) is CloseSessionTxn:
-        return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > tree.slice_write_nodes
+        return _count_ephemerals(tree, txn, record) > tree.slice_write_nodes
     if type(record) is MultiTxn:
         return is_long_record(record, tree.slice_write_nodes) and not has_failed(record)
-    return is_long_record(record) or (type(record) is CreateTxn and bool(stats_target(record.path)))
+    return is_long_record(record) or creates_quota(txn)
+
+
+def creates_quota(txn: Txn) -> bool:
+    """Return whether this transaction creates the stats node of a quota, for which a subtree must be counted."""
+    record = txn.record
+    return type(record) is CreateTxn and bool(stats_target(record.path))
 
 
 class LongTxn:
@@ -229,11 +260,22 @@ class LongTxn:
         self.touched: set[str] = set()
         self.applied: Applied | None = None
         self._tree = tree
+        self._batches: list[EventBatch] | None = None  # the unsent events of a multi or closeSession
+        self._touched_on_pause: list[str] = []
         self._slices = self._make_slices()
 
     def apply_slice(self) -> bool:
         """Apply the next slice; return True when the transaction is complete."""
-        for _ in self._slices:
+        watches = self._tree.watches
+        watches.batches = self._batches
+        try:
+            is_complete = next(self._slices, True)
+        finally:
+            watches.batches = None
+        if not is_complete:
+            self._touch(self._touched_on_pause)
+            self._touched_on_pause = []
+            watches.events = 0
             return False
         header = self.txn.header
         self._tree.last_zxid = max(self._tree.last_zxid, header.zxid)
@@ -244,12 +286,31 @@ class LongTxn:
         self._tree.whole = False
         record = self.txn.record
         if type(record) is CloseSessionTxn:
-            return self._close_session(record.paths or [])
+            listed = record.paths or []
+            is_large = _is_large(self._tree, self.txn)
+            return self._batch_events(self._close_session(listed) if is_large else self._close_small_session(listed))
         if type(record) is MultiTxn:
-            return self._multi(record)
+            is_large = _is_large(self._tree, self.txn)
+            return self._batch_events(self._multi(record) if is_large else self._short_multi(record))
         if type(record) is CreateTxn and stats_target(record.path):
             return self._count_then_apply(record.path)
         return self._checksum_then_apply(record)
+
+    def _batch_events(self, slices: Iterator[None]) -> Iterator[None]:
+        """Return ``slices``, extended so that the events of each are collected, and sent in batches at its end."""
+        self._batches = []
+        return self._send_batches_after(slices, self._batches)
+
+    def _send_batches_after(self, slices: Iterator[None], batches: list[EventBatch]) -> Iterator[None]:
+        tree = self._tree
+        while True:
+            is_last = next(slices, True)
+            for batch in batches:
+                yield from tree.watches.send_in_slices(batch, tree.slice_events)
+            batches.clear()
+            if is_last:
+                return
+            yield
 
     def _touch(self, paths: Sequence[str]) -> None:
         self.touched.update(paths)
@@ -258,8 +319,7 @@ class LongTxn:
     def _close_session(self, listed: list[str]) -> Iterator[None]:
         """Delete the listed ephemerals, then any others that the session still owns, in the order of ``apply_txn``."""
         tree, header = self._tree, self.txn.header
-        known = set(listed)
-        others = [path for path in tree.ephemerals.get(header.session, ()) if path not in known]
+        others = self._find_unlisted(listed)
         if len(others) <= tree.slice_write_nodes:
             others.sort()
         yield
@@ -270,9 +330,47 @@ class LongTxn:
         tree.sessions.pop(header.session, None)
         for paths in (listed, others):
             for at in range(0, len(paths), tree.slice_write_nodes):
-                delete_all(tree, paths[at : at + tree.slice_write_nodes], header.zxid)
+                yield from self._delete(paths[at : at + tree.slice_write_nodes])
                 yield
         self.applied = Applied(0, header.type)
+
+    def _close_small_session(self, listed: list[str]) -> Iterator[None]:
+        """Like ``_close_session``, but pause only if the events fill a slice."""
+        header = self.txn.header
+        self._tree.sessions.pop(header.session, None)
+        self._touched_on_pause = paths = listed + sorted(self._find_unlisted(listed))
+        yield from self._delete(paths)
+        self.applied = Applied(0, header.type)
+
+    def _find_unlisted(self, listed: list[str]) -> list[str]:
+        """Return the ephemerals of the closing session that its transaction does not list."""
+        known = set(listed)
+        return [path for path in self._tree.ephemerals.get(self.txn.header.session, ()) if path not in known]
+
+    def _delete(self, paths: list[str]) -> Iterator[None]:
+        """Delete ``paths``, and pause whenever their events fill a slice."""
+        tree, watches = self._tree, self._tree.watches
+        at = 0
+        while at < len(paths):
+            if watches.events >= tree.slice_events:
+                yield
+            count = max((tree.slice_events - watches.events) // max(watches.events_per_change_max(), 1), 1)
+            delete_all(tree, paths[at : at + count], self.txn.header.zxid)
+            at += count
+
+    def _short_multi(self, record: MultiTxn) -> Iterator[None]:
+        """Apply the operations of a multi, and pause only if their events fill a slice."""
+        tree, header = self._tree, self.txn.header
+        operations = self.txn.operations or [Operation(part.type, decode_part(part)) for part in record.txns or ()]
+        for operation in operations:
+            decoded: Any = operation.record
+            self._touched_on_pause.append(decoded.path)
+        done: list[Applied] = []
+        for operation in operations:
+            if tree.watches.events >= tree.slice_events:
+                yield
+            done.append(apply_part(tree, header, operation.type, operation.record))
+        self.applied = Applied(0, Op.MULTI, parts=done)
 
     def _multi(self, record: MultiTxn) -> Iterator[None]:
         """Decode and checksum all operations of a multi, then apply them one by one."""
@@ -292,7 +390,7 @@ class LongTxn:
             tree.summed = checksum
             done.append(apply_part(tree, header, kind, decoded))
             tree.summed = -1
-            if number % tree.slice_write_nodes == 0:
+            if number % tree.slice_write_nodes == 0 or tree.watches.events >= tree.slice_events:
                 yield
         self.applied = Applied(0, Op.MULTI, parts=done)
 

@@ -4,7 +4,7 @@ A path is a string that starts with ``/``; the root is ``/``.
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from heapq import merge
 from typing import Final
 
@@ -44,6 +44,49 @@ def parent_of(path: str) -> str:
 def sequence_suffix(cversion: int) -> str:
     """Format the suffix of a sequential node: the parent's stored cversion, zero-padded to ten characters (§14)."""
     return str(cversion).zfill(10)
+
+
+MISSES_CHARS_MAX: Final = 256 << 10
+"""The total length of the paths that an ``AncestorSearch`` remembers."""
+
+
+class AncestorSearch:
+    """Tests whether a path is in the subtree of one of ``roots``, such as the paths with a quota or a recursive watch.
+
+    Walking up to the root for every write would make all writes pay for one quota or watch anywhere. Writes repeat
+    their parents, so the paths that are outside all subtrees are remembered. The owner of ``roots`` must call ``reset``
+    after adding one.
+    """
+
+    __slots__ = ("_chars", "_misses", "_roots")
+
+    def __init__(self, roots: Container[str]) -> None:
+        self._roots = roots
+        self._misses: set[str] = set()
+        self._chars = 0
+
+    def covers(self, path: str) -> bool:
+        """Return whether ``path`` or one of its ancestors is a root."""
+        if path in self._misses:
+            return False
+        ancestor = path
+        while ancestor not in self._roots:
+            if ancestor == ROOT:
+                self._remember(path)
+                return False
+            ancestor = parent_of(ancestor)
+        return True
+
+    def _remember(self, path: str) -> None:
+        if self._chars + len(path) > MISSES_CHARS_MAX:
+            self.reset()
+        self._misses.add(path)
+        self._chars += len(path)
+
+    def reset(self) -> None:
+        """Forget the results of earlier searches."""
+        self._misses.clear()
+        self._chars = 0
 
 
 # Large sets of paths are sharded, so that iterating or emptying one can yield between shards.

@@ -9,7 +9,8 @@ recursive.
 
 ``tree/reads.py`` registers a watch atomically with its read. ``tree/apply.py`` calls ``created``, ``deleted`` and
 ``changed`` while it applies a transaction, and the same call queues the event in the connection's outbox. So the event
-is sent before any reply that reflects the change, as ZooKeeper guarantees.
+is sent before any reply that reflects the change, as ZooKeeper guarantees. A transaction that is applied in slices
+collects its events in batches instead, and sends them all before any client can read its changes.
 
 Invariants: no change falls between a read and its watch; a one-shot watch never fires twice; a client gets no event for
 a znode that it may not read. In the last case the watch is still consumed (CVE-2024-23944).
@@ -17,6 +18,10 @@ a znode that it may not read. In the last case the watch is still consumed (CVE-
 A dict of sets per path would be the obvious structure, but costs hundreds of bytes per watch. Nearly every watched path
 has one watcher, and nearly every client watches one path, so both are stored without a container until there is a
 second. The watches of a closed connection are removed in slices if there are thousands.
+
+A change must not pay for the watches that it does not trigger. So recursive watches have an index of their own, and the
+other watchers of a znode's ancestors are never visited. ``WatchTables.events`` counts the triggered watches, so that
+``pipeline/slices.py`` can serve other clients between changes that have thousands of watchers.
 """
 
 from __future__ import annotations
@@ -28,12 +33,17 @@ from typing import Final, Protocol
 
 from trioquorum.tree.acl import OPEN_ACL, AclList, Identity, allowed
 from trioquorum.tree.growth import WATCH_BYTES
-from trioquorum.tree.paths import PathSet, add_path, iter_paths
+from trioquorum.tree.paths import ROOT, AncestorSearch, PathSet, add_path, iter_paths, parent_of
+from trioquorum.wire.client import event_frame
 from trioquorum.wire.records import EventType, Perm
 
 WATCHES_PER_SLICE: Final = 1000
 """Number of watches of a closed connection that are removed per slice."""
 SAMPLED_PATHS: Final = 32
+
+# Listing this many watchers, or sending this many bytes of a batch, takes about as long as queueing one event.
+_LOOKUPS_PER_EVENT: Final = 64
+_BYTES_PER_EVENT: Final = 400
 
 
 class Watcher(Protocol):
@@ -46,6 +56,9 @@ class Watcher(Protocol):
     def notify(self, event_type: int, path: str, zxid: int) -> None:
         """Queue the event now, ahead of every later reply."""
 
+    def notify_all(self, frames: bytes, count: int) -> None:
+        """Queue ``count`` encoded events now, ahead of every later reply."""
+
 
 class Mode(IntFlag):
     """Watch modes: one-shot, persistent, and persistent recursive."""
@@ -56,10 +69,21 @@ class Mode(IntFlag):
     ANY = 7
 
 
+# Plain ints: an operation on an ``IntFlag`` takes fifty times as long.
+_STANDARD: Final = int(Mode.STANDARD)
+_PERSISTENT: Final = int(Mode.PERSISTENT)
+_RECURSIVE: Final = int(Mode.RECURSIVE)
+_ANY: Final = int(Mode.ANY)
+_CREATED: Final = int(EventType.NODE_CREATED)
+_DELETED: Final = int(EventType.NODE_DELETED)
+_DATA_CHANGED: Final = int(EventType.NODE_DATA_CHANGED)
+_CHILDREN_CHANGED: Final = int(EventType.NODE_CHILDREN_CHANGED)
+
+
 class WatchTable:
     """Path → watcher → modes. Watchers are notified in the order in which they registered."""
 
-    __slots__ = ("_by_watcher", "_recursive", "_stale", "by_path", "count")
+    __slots__ = ("_by_watcher", "_recursive", "_stale", "_subtrees", "by_path", "count")
 
     def __init__(self) -> None:
         self.by_path: dict[str, Watcher | _Watchers] = {}
@@ -70,7 +94,8 @@ class WatchTable:
         # A watcher's only path is stored directly too: most clients watch one path.
         self._by_watcher: dict[Watcher, str | PathSet] = {}
         self._stale: list[tuple[Watcher, PathSet]] = []
-        self._recursive = 0
+        self._recursive: dict[str, dict[Watcher, None]] = {}
+        self._subtrees = AncestorSearch(self._recursive)
         self.count = 0
         """Number of (path, watcher) pairs."""
 
@@ -93,7 +118,8 @@ class WatchTable:
             return found
         watchers = _Watchers(path)
         if found is not None:
-            watchers[found] = Mode.STANDARD
+            watchers[found] = _STANDARD
+            watchers.may_have_one_shots = True
         return watchers
 
     def _put(self, path: str, watchers: _Watchers) -> None:
@@ -102,22 +128,24 @@ class WatchTable:
         else:
             self.by_path[path] = watchers
 
-    def add(self, path: str, watcher: Watcher, mode: int = Mode.STANDARD) -> None:
+    def add(self, path: str, watcher: Watcher, mode: int = _STANDARD) -> None:
         """Register a watch, in addition to any other modes that the watcher has on this path."""
         found = self.by_path.get(path)
-        if found is watcher and mode == Mode.STANDARD:
+        if found is watcher and mode == _STANDARD:
             return
         held = 0
-        if found is None and mode == Mode.STANDARD:
+        if found is None and mode == _STANDARD:
             self.by_path[path] = watcher
         else:
             watchers = self._at(path)
             held = watchers.get(watcher, 0)
             watchers[watcher] = held | mode
+            if mode & _STANDARD:
+                watchers.may_have_one_shots = True
             path = watchers.path
             self.by_path[path] = watchers
-        if mode & ~held & Mode.RECURSIVE:
-            self._recursive += 1
+        if mode & ~held & _RECURSIVE:
+            self._add_recursive(path, watcher)
         if not held:
             self.count += 1
             paths = self._by_watcher.get(watcher)
@@ -127,6 +155,18 @@ class WatchTable:
                 self._by_watcher[watcher] = {paths, path}
             else:
                 self._by_watcher[watcher] = add_path(paths, path)
+
+    def _add_recursive(self, path: str, watcher: Watcher) -> None:
+        if path not in self._recursive:
+            self._recursive[path] = {}
+            self._subtrees.reset()
+        self._recursive[path][watcher] = None
+
+    def _remove_recursive(self, path: str, watcher: Watcher) -> None:
+        watchers = self._recursive[path]
+        del watchers[watcher]
+        if not watchers:
+            del self._recursive[path]
 
     def modes(self, path: str, watcher: Watcher) -> int:
         """The modes in which this watcher holds the path; 0 if it does not."""
@@ -138,8 +178,8 @@ class WatchTable:
         held = watchers.get(watcher, 0)
         if not held & modes:
             return False
-        if held & modes & Mode.RECURSIVE:
-            self._recursive -= 1
+        if held & modes & _RECURSIVE:
+            self._remove_recursive(path, watcher)
         if held & ~modes:
             watchers[watcher] = held & ~modes
         else:
@@ -191,22 +231,30 @@ class WatchTable:
         if found is watcher:
             del self.by_path[path]
         elif isinstance(found, _Watchers):
-            if found.pop(watcher, 0) & Mode.RECURSIVE:
-                self._recursive -= 1
+            if found.pop(watcher, 0) & _RECURSIVE:
+                self._remove_recursive(path, watcher)
             if not found:
                 del self.by_path[path]
 
-    def triggered(self, path: str) -> Sequence[Watcher]:
-        """Return the watchers to notify of a change of ``path``, and consume its one-shot watches."""
+    def is_watched(self, path: str, parent: str = "") -> bool:
+        """Return whether a change of ``path`` has watchers. A caller that knows its ``parent`` saves deriving it."""
+        if path in self.by_path:
+            return True
         if not self._recursive:
-            return self._triggered_here(path)
-        found = dict.fromkeys(self._triggered_here(path))
-        while path != "/":
-            path = path[: path.rfind("/")] or "/"
-            found.update({w: None for w, modes in self._at(path).items() if modes & Mode.RECURSIVE})
-        return tuple(found)
+            return False
+        return self._subtrees.covers(parent or path[: path.rfind("/")] or ROOT)
 
-    def _triggered_here(self, path: str) -> Sequence[Watcher]:
+    def triggered(self, path: str) -> tuple[Watcher, ...]:
+        """Return the watchers to notify of a change of ``path``, and consume its one-shot watches."""
+        found = self._triggered_here(path)
+        while self._recursive and path != ROOT:
+            path = parent_of(path)
+            inherited = self._recursive.get(path)
+            if inherited is not None:
+                found = tuple(dict.fromkeys(found) | inherited if found else inherited)
+        return found
+
+    def _triggered_here(self, path: str) -> tuple[Watcher, ...]:
         found = self.by_path.get(path)
         if found is None:
             return ()
@@ -215,14 +263,19 @@ class WatchTable:
             self._forget(path, found)
             return (found,)
         notified = tuple(found)
-        for watcher, modes in tuple(found.items()):
-            if modes == Mode.STANDARD:
-                del found[watcher]
-                self._forget(path, watcher)
-            else:
-                found[watcher] = modes & ~Mode.STANDARD
-        self._put(path, found)
+        if found.may_have_one_shots:
+            self._consume_one_shots(path, found)
         return notified
+
+    def _consume_one_shots(self, path: str, watchers: _Watchers) -> None:
+        for watcher, modes in tuple(watchers.items()):
+            if modes == _STANDARD:
+                del watchers[watcher]
+                self._forget(path, watcher)
+            elif modes & _STANDARD:
+                watchers[watcher] = modes & ~_STANDARD
+        watchers.may_have_one_shots = False
+        self._put(path, watchers)
 
     def watchers(self) -> int:
         """Return the number of watchers that have at least one watch."""
@@ -248,10 +301,26 @@ class WatchTable:
 class _Watchers(dict[Watcher, int]):
     """The watchers of ``path`` and their modes. They share one ``path`` string instead of each request's copy."""
 
-    __slots__ = ("path",)
+    __slots__ = ("may_have_one_shots", "path")
 
     def __init__(self, path: str) -> None:
         self.path = path
+        self.may_have_one_shots = False
+
+
+class EventBatch:
+    """Consecutive events of one transaction that have the same watchers and the same ACL.
+
+    Deleting a subtree sends the same events to all of its recursive watchers. Each gets them in one piece, so the work
+    grows with the sum of the znodes and the watchers instead of their product.
+    """
+
+    __slots__ = ("acl", "frames", "watchers")
+
+    def __init__(self, watchers: tuple[Watcher, ...], acl: AclList, frame: bytes) -> None:
+        self.watchers = watchers
+        self.acl = acl
+        self.frames = [frame]
 
 
 class WatchTables:
@@ -260,11 +329,15 @@ class WatchTables:
     ``created``, ``deleted`` and ``changed`` take the ACL that decides which clients may be notified.
     """
 
-    __slots__ = ("child", "data")
+    __slots__ = ("batches", "child", "data", "events")
 
     def __init__(self) -> None:
         self.data = WatchTable()
         self.child = WatchTable()
+        self.events = 0
+        """The work for watches since applying last paused, counted in events. The code that pauses resets it."""
+        self.batches: list[EventBatch] | None = None
+        """While this is a list, events are added to it instead of being sent. ``LongTxn`` sets it during its slices."""
 
     def add_data(self, path: str, watcher: Watcher) -> None:
         """Register a one-shot data watch (exists, getData)."""
@@ -277,10 +350,10 @@ class WatchTables:
     def add_persistent(self, path: str, watcher: Watcher, *, recursive: bool) -> None:
         """Register a persistent watch (addWatch)."""
         if recursive:
-            self.data.add(path, watcher, Mode.RECURSIVE)
+            self.data.add(path, watcher, _RECURSIVE)
         else:
-            self.data.add(path, watcher, Mode.PERSISTENT)
-            self.child.add(path, watcher, Mode.PERSISTENT)
+            self.data.add(path, watcher, _PERSISTENT)
+            self.child.add(path, watcher, _PERSISTENT)
 
     def remove_watcher(self, watcher: Watcher) -> None:
         """Remove all watches of a closed connection."""
@@ -318,46 +391,78 @@ class WatchTables:
     def __bool__(self) -> bool:
         return bool(self.data.by_path or self.child.by_path)
 
+    def events_per_change_max(self) -> int:
+        """Return an upper bound on the events of one change. A child watcher can get two for a deletion."""
+        return self.data.watchers() + 2 * self.child.watchers()
+
+    def is_watched(self, path: str, parent: str) -> bool:
+        """Return whether creating or deleting ``path`` may trigger a watch."""
+        by_path = self.child.by_path
+        return parent in by_path or path in by_path or self.data.is_watched(path, parent)
+
     def created(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
         """Trigger the watches for a created node."""
         if self.data.by_path:
-            _notify(self.data.triggered(path), EventType.NODE_CREATED, path, zxid, acl)
-        if self.child.by_path:
-            _notify(self.child.triggered(parent), EventType.NODE_CHILDREN_CHANGED, parent, zxid, parent_acl)
+            self._send(self._trigger(self.data, path), _CREATED, path, zxid, acl)
+        if parent in self.child.by_path:
+            self._send(self._trigger(self.child, parent), _CHILDREN_CHANGED, parent, zxid, parent_acl)
 
     def deleted(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
         """Trigger the watches for a deleted node, whose ACL was ``acl``. A data and child watcher is notified once."""
-        notified: Sequence[Watcher] = ()
-        if self.data.by_path:
-            notified = self.data.triggered(path)
-            _notify(notified, EventType.NODE_DELETED, path, zxid, acl)
-        if self.child.by_path:
-            known = frozenset(notified)
-            others = [watcher for watcher in self.child.triggered(path) if watcher not in known]
-            _notify(others, EventType.NODE_DELETED, path, zxid, acl)
-            _notify(self.child.triggered(parent), EventType.NODE_CHILDREN_CHANGED, parent, zxid, parent_acl)
+        watchers = self._trigger(self.data, path) if self.data.by_path else ()
+        if path in self.child.by_path:
+            watchers = tuple(dict.fromkeys(watchers + self._trigger(self.child, path)))
+        self._send(watchers, _DELETED, path, zxid, acl)
+        if parent in self.child.by_path:
+            self._send(self._trigger(self.child, parent), _CHILDREN_CHANGED, parent, zxid, parent_acl)
 
     def changed(self, path: str, zxid: int, acl: AclList) -> None:
         """Trigger the watches for a node whose data has changed."""
-        if self.data.by_path:
-            _notify(self.data.triggered(path), EventType.NODE_DATA_CHANGED, path, zxid, acl)
+        self._send(self._trigger(self.data, path), _DATA_CHANGED, path, zxid, acl)
+
+    def _trigger(self, table: WatchTable, path: str) -> tuple[Watcher, ...]:
+        """Return the watchers of a change, and count the work of finding them and of consuming one-shot watches."""
+        count = table.count
+        watchers = table.triggered(path)
+        self.events += count - table.count + len(watchers) // _LOOKUPS_PER_EVENT
+        return watchers
+
+    def _send(self, watchers: tuple[Watcher, ...], event: int, path: str, zxid: int, acl: AclList) -> None:
+        """Send an event to its watchers, or add it to ``batches``."""
+        if not watchers:
+            return
+        batches = self.batches
+        if batches is None:
+            _notify(watchers, event, path, zxid, acl)
+        elif batches and batches[-1].acl is acl and batches[-1].watchers == watchers:
+            batches[-1].frames.append(event_frame(event, path, zxid))
+            return
+        else:
+            batches.append(EventBatch(watchers, acl, event_frame(event, path, zxid)))
+        self.events += len(watchers)
+
+    def send_in_slices(self, batch: EventBatch, slice_events: int) -> Iterator[None]:
+        """Send a batch to the watchers that may read its znodes, yielding whenever ``events`` fills a slice."""
+        frames, acl = b"".join(batch.frames), batch.acl
+        for watcher in batch.watchers:
+            if self.events >= slice_events:
+                yield
+            if acl is OPEN_ACL or allowed(acl, Perm.READ, watcher.auth):
+                watcher.notify_all(frames, len(batch.frames))
+            self.events += 1 + len(frames) // _BYTES_PER_EVENT
 
 
 KINDS: dict[int, tuple[int, int]] = {
-    1: (0, Mode.STANDARD),
-    2: (Mode.STANDARD, 0),
-    3: (Mode.ANY, Mode.ANY),
-    4: (Mode.PERSISTENT, Mode.PERSISTENT),
-    5: (Mode.RECURSIVE, 0),
+    1: (0, _STANDARD),
+    2: (_STANDARD, 0),
+    3: (_ANY, _ANY),
+    4: (_PERSISTENT, _PERSISTENT),
+    5: (_RECURSIVE, 0),
 }
 """Maps the watcher types of checkWatches and removeWatches to their modes in the data and the child table."""
 
 
 def _notify(watchers: Sequence[Watcher], event: int, path: str, zxid: int, acl: AclList) -> None:
-    if acl is OPEN_ACL:
-        for watcher in watchers:
-            watcher.notify(event, path, zxid)
-        return
     for watcher in watchers:
-        if allowed(acl, Perm.READ, watcher.auth):
+        if acl is OPEN_ACL or allowed(acl, Perm.READ, watcher.auth):
             watcher.notify(event, path, zxid)

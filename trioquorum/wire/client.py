@@ -1,6 +1,7 @@
 """Client protocol frames that consist of several records: handshake, replies, events and multi (client-protocol)."""
 
 from collections.abc import Iterator
+from functools import lru_cache
 from struct import Struct
 from typing import Final
 
@@ -185,8 +186,9 @@ def reply_head(xid: int, zxid: int, data_bytes: int, more_bytes: int) -> bytes:
     return out.getvalue()
 
 
+@lru_cache(maxsize=1)
 def event_frame(event_type: int, path: str, zxid: int) -> bytes:
-    """Encode a complete watch notification frame."""
+    """Encode a complete watch notification frame. The last one is cached, so all watchers of a change share it."""
     text = encode_text(path)
     size = _EVENT_HEAD_BYTES + len(text)
     return _EVENT.pack(size, Xid.NOTIFICATION, zxid, 0, event_type, SYNC_CONNECTED) + text
