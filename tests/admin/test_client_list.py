@@ -1,8 +1,10 @@
 """The page's list of client connections, from a real server. Access follows the rule for the command `cons`."""
 
+import msgspec
 import pytest
 
 from tests.admin.servers import server
+from trioquorum.admin import client_list
 from trioquorum.admin.client_list import CLIENTS_HIDDEN_REASON, PATHS_MAX, list_clients
 from trioquorum.admin.feed import Problem
 from trioquorum.client import connect_tcp
@@ -36,3 +38,24 @@ async def test_client_list_includes_addresses_and_ephemerals(tmp_path, shared):
         assert all(each.address.startswith("127.0.0.1:") for each in listing.clients)
         assert listing.left_out == 0
         assert list_clients(shared[-1], "10.0.0.1") == Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)
+
+
+async def test_search_finds_a_client_beyond_the_limit_but_only_by_visible_text(tmp_path, shared, monkeypatch):
+    monkeypatch.setattr(client_list, "CLIENTS_MAX", 1)
+    async with server(tmp_path) as (hosts, _), connect_tcp(hosts) as first:
+        await first.create("/first", ephemeral=True)
+        async with connect_tcp(hosts) as second:
+            await second.create("/Second", ephemeral=True)
+            state = shared[-1].clients()[-1]
+            state.auth.append(("sasl", "bob"))
+
+            def search(text):
+                listing = list_clients(shared[-1], "127.0.0.1", text)
+                return [each.session for each in listing.clients], listing.left_out, listing.unmatched
+
+            found, missing = ([state.session], 1, 1), ([], 2, 2)
+            assert search("")[1:] == search("127.0.0.1")[1:] == (1, 0)
+            texts = (f"{state.session:#X}", state.address, "sasl:bob", "/sec")
+            assert [search(text) for text in (*texts, "absent")] == [found] * 4 + [missing]
+            shared[-1].config = msgspec.structs.replace(shared[-1].config, four_letter_words=frozenset({"cons"}))
+            assert [search(text) for text in texts] == [found, found, missing, missing]

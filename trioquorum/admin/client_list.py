@@ -1,5 +1,6 @@
 """The page's list of connected clients, with the ephemeral znodes of each."""
 
+from collections.abc import Collection
 from typing import Final
 
 from trioquorum.admin.feed import (
@@ -7,6 +8,7 @@ from trioquorum.admin.feed import (
     Clients,
     Problem,
 )
+from trioquorum.pipeline.connection_state import ClientState
 from trioquorum.server.admission import ClientSide
 from trioquorum.server.four_letter import refusal
 from trioquorum.tree.acl import identity_names
@@ -26,34 +28,49 @@ CLIENTS_HIDDEN_REASON: Final = (
 )
 
 
-def list_clients(shared: ClientSide | None, ip: str) -> Clients | Problem:
-    """List the clients for a page at ``ip``, under the access rule of ``cons``. ``ip`` is empty if the page has the
-    token.
+def list_clients(shared: ClientSide | None, ip: str, search: str = "") -> Clients | Problem:
+    """List the clients that match ``search`` for a page at ``ip``, under the access rule of ``cons``.
+
+    ``ip`` is empty if the page has the token. Only text that the page may see is searched, because a match would reveal
+    the rest.
     """
     if shared is None or shared.service is None:
         return Clients(clients=[], left_out=0)
     if refusal(shared.config, "cons", ip):
         return Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)
-    owned, bytes_left = shared.service.tree.ephemerals, PATH_BYTES_MAX
-    found = [client for client in shared.clients() if client.session and not client.closing]
+    owned, watches = shared.service.tree.ephemerals, shared.service.tree.watches
     # The routes show znodes only if ``dump`` is allowed, and identities (``top``) only if ``wchp`` is.
     hides_paths, hides_users = (refusal(shared.config, word, ip) for word in ("dump", "wchp"))
-    infos, watches = [], shared.service.tree.watches
-    for client in found[:CLIENTS_MAX]:
+
+    def visible_paths(client: ClientState) -> Collection[str]:
         paths = owned.get(client.session, ())
-        shown = sorted(paths)[:PATHS_MAX] if len(paths) <= PATHS_MAX else []
-        identities = [each[:IDENTITY_CHARS_MAX] for each in identity_names(client.auth)[:IDENTITIES_MAX]]
-        bytes_left -= sum(map(len, shown))
+        return () if hides_paths or len(paths) > PATHS_MAX else paths
+
+    def visible_identities(client: ClientState) -> list[str]:
+        names = [] if hides_users else identity_names(client.auth)
+        return [name[:IDENTITY_CHARS_MAX] for name in names[:IDENTITIES_MAX]]
+
+    def matches(client: ClientState) -> bool:
+        texts = (f"{client.session % (1 << 64):#x}", client.address, *visible_identities(client))
+        return search in "\n".join((*texts, *visible_paths(client))).lower()
+
+    search = search.lower()
+    connected = [client for client in shared.clients() if client.session and not client.closing]
+    found = list(filter(matches, connected)) if search else connected
+    infos, bytes_left = [], PATH_BYTES_MAX
+    for client in found[:CLIENTS_MAX]:
+        paths = sorted(visible_paths(client))
+        bytes_left -= sum(map(len, paths))
         infos.append(
             ClientInfo(
                 session=client.session,
                 address=client.address,
                 timeout_ms=client.timeout_ms,
                 requests=client.traffic.received,
-                ephemerals=len(paths),
-                paths=shown if bytes_left > 0 and not hides_paths else [],
-                identities=[] if hides_users else identities,
+                ephemerals=len(owned.get(client.session, ())),
+                paths=paths if bytes_left > 0 else [],
+                identities=visible_identities(client),
                 watches=watches.data.watched_by(client) + watches.child.watched_by(client),
             )
         )
-    return Clients(clients=infos, left_out=len(found) - len(infos))
+    return Clients(clients=infos, left_out=len(connected) - len(infos), unmatched=len(connected) - len(found))

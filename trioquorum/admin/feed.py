@@ -286,10 +286,14 @@ class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Clients(Frame, frozen=True, tag="clients"):
-    """The response to ``AskClients``: the connected clients. ``left_out`` counts those omitted."""
+    """The response to ``AskClients``: the connected clients that match its search.
+
+    ``left_out`` counts all other clients. Of those, ``unmatched`` do not match, and the rest exceed the size limit.
+    """
 
     clients: list[ClientInfo]
     left_out: int
+    unmatched: int = 0
 
 
 AnyFrame = Clients | Snapshot | EventFrame | Sample | HistoryFrame | Past | Tasks | Dropped | Problem | EnsembleState
@@ -317,7 +321,12 @@ class AskTasks(Ask, frozen=True, tag="tasks"):
 
 
 class AskClients(Ask, frozen=True, tag="clients"):
-    """Request the connected clients. Answered by ``Clients``, or by ``Problem`` if the page may not list them."""
+    """Request the connected clients. Answered by ``Clients``, or by ``Problem`` if the page may not list them.
+
+    ``search`` selects the clients whose session id, address, identities or listed paths contain it, ignoring case.
+    """
+
+    search: str = ""
 
 
 class AskSnapshot(Ask, frozen=True, tag="snapshot"):

@@ -1,5 +1,6 @@
 // The clients of all peers by address and session, and their ephemeral znodes. Requested only while the view is
-// visible.
+// visible. A peer lists a limited number of clients, so it searches them itself. The page filters its replies again,
+// because they may be for an earlier search, or from an earlier release, which ignores the search.
 import { cardRow, el, whileShown } from "./dom.js";
 import { paced, who } from "./event_text.js";
 import { StaleNote, describeStalePeers } from "./stale_note.js";
@@ -7,6 +8,8 @@ import { asAddress, visible } from "../model/paths.js";
 import { sessionText } from "../model/state.js";
 
 const ASK_MS = 2000;
+const TYPING_MS = 200; // a peer disconnects a page that sends a request for every key
+const SEARCH_CHARS_MAX = 1000; // keeps a request below the peer's size limit
 const HEADINGS = ["Session", "Peer", "Address", "Identity", "Timeout", "Requests", "Watches", "Ephemeral znodes"];
 const OWN = /^admin:/; // this page's session, and those of others like it
 
@@ -19,28 +22,36 @@ export function mount(root, { model, feeds }) {
   const heads = HEADINGS.map((name) => el("th", { scope: "col" }, name));
   root.append(el("div", { class: "row" }, words, count), note.root, el("div", { class: "scrolled" }, el("table", { class: "clients cards" }, el("thead", {}, el("tr", {}, heads)), rows)));
   let timer = null;
+  let typing = null;
   let last = "";
   let wanted = ""; // the session named in the URL
+  const searched = () => words.value.trim().toLowerCase();
   const ask = () => {
-    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients" });
+    const search = searched().slice(0, SEARCH_CHARS_MAX);
+    if (!model.recording) for (const id of feeds.heard()) feeds.ask(id, { ask: "clients", search });
   };
   const draw = () => {
     note.show(describeStalePeers(model, "clients"));
-    const part = words.value.trim().toLowerCase();
+    const part = searched();
     const told = model.ids().filter((id) => !model.isUnresponsiveNow(id)).map((id) => ({ id, ...model.clients(id) }));
     const all = told.flatMap(({ id, clients }) => clients.map((client) => ({ id, ...client, name: sessionText(client.session) })));
     const found = all.filter(({ name, address, paths, identities = [] }) => [name, address, ...identities, ...paths].some((text) => text.toLowerCase().includes(part)));
     const left_out = told.reduce((sum, each) => sum + each.left_out, 0);
+    const unlisted = left_out - told.reduce((sum, each) => sum + (each.unmatched ?? 0), 0);
     const reason = told.find((each) => each.reason)?.reason ?? "";
     const said = model.recording ? "a recording holds no clients" : reason ||
-      `${found.length} of ${all.length + left_out} clients, as they are now${left_out ? `; ${left_out} are not listed` : ""}`;
+      `${found.length} of ${all.length + left_out} clients, as they are now${unlisted ? `; ${unlisted} are not listed` : ""}`;
     const key = JSON.stringify([said, found], (_, value) => (typeof value === "bigint" ? String(value) : value));
     if (key === last) return;
     last = key;
     count.textContent = said;
     rows.replaceChildren(...found.map(row));
   };
-  words.addEventListener("input", draw);
+  words.addEventListener("input", () => {
+    clearTimeout(typing);
+    typing = setTimeout(ask, TYPING_MS);
+    draw();
+  });
   const view = whileShown(model, paced(draw));
   return {
     shown(visibly, address) {
