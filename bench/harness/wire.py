@@ -9,7 +9,10 @@ DELETE: Final = 2
 GET_DATA: Final = 4
 SET_DATA: Final = 5
 PING: Final = 11
+CREATE_CONTAINER: Final = 19
+CREATE_TTL: Final = 21
 SET_WATCHES: Final = 101
+ADD_WATCH: Final = 106
 CLOSE_SESSION: Final = -11
 
 EVENT_XID: Final = -1

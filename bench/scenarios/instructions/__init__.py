@@ -6,4 +6,5 @@ repeatable. It omits the kernel, cache misses and waiting, so it compares two ve
 ``recording`` runs a workload and keeps its requests, ``replay`` sends them to ``peers`` again under Valgrind,
 ``counting`` starts the replay for one build, and ``baseline`` compares the counts with the recorded ones.
 ``occasional`` counts real servers instead, for the requests whose cost is mostly in the event loop.
+``crowds`` counts each type of request in ``probes``, on an empty server and on crowded ones.
 """

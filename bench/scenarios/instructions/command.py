@@ -12,7 +12,7 @@ import typer
 from bench.harness.machine import REPOSITORY
 from bench.harness.report import table
 from bench.harness.workload import chosen
-from bench.scenarios.instructions import baseline, counting, occasional
+from bench.scenarios.instructions import baseline, counting, crowds, occasional
 from bench.scenarios.instructions.baseline import Baseline, Counts
 from bench.scenarios.instructions.counting import Build, Profile
 from bench.scenarios.instructions.recording import WORKLOADS, record
@@ -20,6 +20,7 @@ from bench.scenarios.instructions.replay import Recording
 
 ENSEMBLES: Final = {1: "standalone", 3: "three peers"}
 PROFILE_FUNCTIONS: Final = 15
+CROWDED_RATIO_MAX: Final = 1.1
 NAMES: Final = (*WORKLOADS, *occasional.NAMES)
 _NAMES_HELP: Final = f"{', '.join(NAMES)} [default: all but the occasional ones, which take minutes]."
 
@@ -50,8 +51,7 @@ def instructions(
         raise typer.BadParameter(f"the count of {live[0]} varies too much for --check; compare it with --against")
     if live and peers not in (None, occasional.PEERS):
         raise typer.BadParameter(f"{live[0]} is counted only with {occasional.PEERS} peers")
-    if shutil.which("valgrind") is None:
-        raise typer.BadParameter("valgrind is not on the PATH (Debian: valgrind)")
+    _require_valgrind()
     recordings = {
         f"{name}, {ENSEMBLES[size]}": record(name, size)
         for name in names or WORKLOADS
@@ -71,6 +71,38 @@ def instructions(
         baseline.write(baseline.FILE, Baseline(baseline.current_toolchain(), counts))
     if check:
         check_counts(baseline.read(baseline.FILE), Baseline(baseline.current_toolchain(), counts))
+
+
+def crowded_instructions(
+    *,
+    build: Annotated[Build | None, typer.Option(help="Count only this build [default: both].")] = None,
+    pairs: Annotated[bool, typer.Option("--pairs", help="Also count each part of the crowd, and each pair.")] = False,
+) -> None:
+    """Count the instructions of each type of request on a crowded server. Fail above 1.1 times an empty one's."""
+    _require_valgrind()
+    selection, has_failed = crowds.PAIRS if pairs else crowds.WHOLE, False
+    for each in [build] if build else Build:
+        counts = counting.count_crowds(counting.make_build(REPOSITORY, each), selection)
+        typer.echo(crowd_summary(each, counts))
+        has_failed |= any(max(it.values()) > CROWDED_RATIO_MAX * it[crowds.EMPTY] for it in counts.values())
+    if has_failed:
+        typer.echo(f"A request costs more than {CROWDED_RATIO_MAX} times as much on a crowded server.", err=True)
+        raise typer.Exit(1)
+
+
+def crowd_summary(build: Build, counts: dict[str, dict[str, float]]) -> str:
+    """Return a table of each probe's count on the empty server, and its ratios for the whole and the worst crowd."""
+    rows = []
+    for probe, by_crowd in counts.items():
+        empty, worst = by_crowd[crowds.EMPTY], max(by_crowd, key=by_crowd.__getitem__)
+        ratios = (f"{by_crowd[crowd] / empty:.3f}" for crowd in (crowds.WHOLE, worst))
+        rows.append([probe, f"{empty:,.0f}", *ratios, worst])
+    return table([f"request, {build}", "empty", "whole crowd ÷ empty", "worst crowd ÷ empty", "worst crowd"], rows)
+
+
+def _require_valgrind() -> None:
+    if shutil.which("valgrind") is None:
+        raise typer.BadParameter("valgrind is not on the PATH (Debian: valgrind)")
 
 
 def check_counts(recorded: Baseline, measured: Baseline) -> None:

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from bench.harness.machine import REPOSITORY
+from bench.scenarios.instructions import probes
 from bench.scenarios.instructions.replay import Recording
 
 COMPILE_SCRIPTS: Final = ("ops/packaging/compiling.py", "ops/compiling.py")
@@ -61,30 +62,45 @@ def count(product: Path, recordings: Sequence[Recording]) -> list[Profile]:
     """
     with tempfile.TemporaryDirectory(prefix="bench-") as name:
         folder = Path(name)
-        # The working directory comes first on the module path, so every version is driven by this checkout's harness.
-        (folder / "bench").symlink_to(REPOSITORY / "bench")
         (folder / "recordings").write_bytes(msgspec.msgpack.encode(recordings))
-        environment = {
-            "PATH": os.environ["PATH"],
-            "PYTHONPATH": f"{product}{os.pathsep}{product / 'transports'}",
-            "PYTHONHASHSEED": "0",
-            "GLIBC_TUNABLES": NO_STRING_INSTRUCTIONS,
-        }
-        # Compiling the sources to bytecode under Valgrind would be slow, and would change the heap of the first run.
-        subprocess.run(
-            [sys.executable, "-c", "import bench.scenarios.instructions.replay"],
-            cwd=folder,
-            env=environment,
-            check=True,
-        )
-        outputs = ["--cachegrind-out-file=%p", "--log-file=valgrind.log"]
-        command = [*CACHEGRIND, *outputs, sys.executable, "-m", "bench.scenarios.instructions.replay", "recordings"]
-        replayed = subprocess.run(command, cwd=folder, env=environment, check=True, stdout=subprocess.PIPE, text=True)
         profiles = []
-        for recording, line in zip(recordings, replayed.stdout.splitlines(), strict=True):
+        for recording, line in zip(recordings, _run_counted(product, folder, "replay", "recordings"), strict=True):
             before, after = (parse_counts((folder / pid).read_text()) for pid in line.split())
             profiles.append({function: total / recording.operations for function, total in (after - before).items()})
         return profiles
+
+
+def count_crowds(product: Path, selection: str) -> dict[str, dict[str, float]]:
+    """Return the instructions per request by probe and crowd (``crowds.py``), for the build in ``product``.
+
+    Raises:
+        CalledProcessError: a request failed; the traceback is on standard error.
+    """
+    counts: dict[str, dict[str, float]] = defaultdict(dict)
+    with tempfile.TemporaryDirectory(prefix="bench-") as name:
+        for line in _run_counted(product, Path(name), "crowds", selection):
+            crowd, probe, *pids = line.split("\t")
+            before, after = (int(Path(name, pid).read_text().rpartition("summary:")[2]) for pid in pids)
+            counts[probe][crowd] = (after - before) / probes.BATCH
+    return counts
+
+
+def _run_counted(product: Path, folder: Path, module: str, argument: str) -> list[str]:
+    """Run a module of this package under Cachegrind, which writes into ``folder``. Return the lines of its output."""
+    module = f"bench.scenarios.instructions.{module}"
+    # The working directory comes first on the module path, so every version is driven by this checkout's harness.
+    (folder / "bench").symlink_to(REPOSITORY / "bench")
+    environment = {
+        "PATH": os.environ["PATH"],
+        "PYTHONPATH": f"{product}{os.pathsep}{product / 'transports'}",
+        "PYTHONHASHSEED": "0",
+        "GLIBC_TUNABLES": NO_STRING_INSTRUCTIONS,
+    }
+    # Compiling the sources to bytecode under Valgrind would be slow, and would change the heap of the first run.
+    subprocess.run([sys.executable, "-c", f"import {module}"], cwd=folder, env=environment, check=True)
+    outputs = ["--cachegrind-out-file=%p", "--log-file=valgrind.log"]
+    command = [*CACHEGRIND, *outputs, sys.executable, "-m", module, argument]
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True).splitlines()
 
 
 def parse_counts(text: str) -> Counter[str]:

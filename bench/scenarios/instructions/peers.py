@@ -59,7 +59,7 @@ class Peer:
 
     service: Service
 
-    def __init__(self, sid: int, ready: list[ClientState]) -> None:
+    def __init__(self, sid: int, ready: list[ClientState], *, extended_types: bool = False) -> None:
         """Clients that have replies to send are appended to ``ready``."""
         limits, stats, disk, clock = Limits(), ServerStats(), MemoryDisk(), STOPPED_CLOCK
         events = Events()
@@ -80,6 +80,7 @@ class Peer:
             clock=clock,
             wall_ms=TIME_MS.__int__,
             auth=Authentication(config.auth, lambda: "a nonce"),
+            extended_types=extended_types,
         )
         self.service_arguments = (self.db, options, SessionIds(sid, TIME_MS), stats, events)
         self.client_side = ClientSide(
@@ -108,8 +109,8 @@ class LeaderPeer(Peer):
 
     service: LeaderService
 
-    def __init__(self, size: int, ready: list[ClientState]) -> None:
-        super().__init__(LEADER_ID, ready)
+    def __init__(self, size: int, ready: list[ClientState], *, extended_types: bool) -> None:
+        super().__init__(LEADER_ID, ready, extended_types=extended_types)
         members = [Member(LEADER_ID + n, "memory://nowhere", "memory://nowhere") for n in range(size)]
         machine = Leader(LEADER_ID, QuorumConfig(members), epoch=EPOCH)
         self.db.begin_epoch(FIRST_ZXID)
@@ -164,9 +165,9 @@ def _reject(*arguments: object) -> None:
 class Ensemble:
     """``size`` peers and ``clients`` connections, which are spread over the peers, followers first."""
 
-    def __init__(self, size: int, clients: int) -> None:
+    def __init__(self, size: int, clients: int, *, extended_types: bool = False) -> None:
         self._ready: list[ClientState] = []
-        leader = LeaderPeer(size, self._ready)
+        leader = LeaderPeer(size, self._ready, extended_types=extended_types)
         self.peers: list[Peer] = [*(FollowerPeer(LEADER_ID + n, leader, self._ready) for n in range(1, size)), leader]
         self._hosts = [self.peers[number % size] for number in range(clients)]
         self._links = [link for peer in self.peers for link in peer.inbound]

@@ -41,9 +41,9 @@ def replay(recording: Recording) -> tuple[int, int]:
     """
     ensemble = Ensemble(recording.peers, recording.clients)
     _play(ensemble, recording.warm_up)
-    before = _take_reading()
+    before = take_reading()
     reply_bytes = _play(ensemble, recording.measured)
-    after = _take_reading()
+    after = take_reading()
     if (reply_bytes, ensemble.digests()) != (recording.reply_bytes, recording.digests):
         raise RuntimeError("the replies or the trees of the replay differ from the recording")
     return before, after
@@ -57,7 +57,8 @@ def _play(ensemble: Ensemble, turns: Turns) -> int:
     return reply_bytes
 
 
-def _take_reading() -> int:
+def take_reading() -> int:
+    """Make Cachegrind write the counts so far, and return the process id that names their file."""
     pid = os.fork()
     if pid == 0:
         os._exit(0)

@@ -47,6 +47,7 @@ class Load:
         self.selector = selectors.DefaultSelector()
         self.sessions: list[Session] = []
         self.done = 0
+        self.disconnects = 0
         self.reconnecting: set[Session] = set()
         self.reconnecting_max = 0
         self.reconnect_queue: deque[Session] = deque()
@@ -192,6 +193,7 @@ class Session:
         """Close the socket, and reconnect after a pause unless the session is over."""
         self._load.selector.unregister(self._sock.fileno())
         self._sock.close()
+        self._load.disconnects += 1
         self.connected = False
         self._load.reconnecting.discard(self)
         if self._repeated is not None:

@@ -15,7 +15,8 @@ import typer
 from bench.harness.report import number, spread, table
 from bench.harness.results import Lines
 from bench.harness.warm_up import LIMIT_S, LimitOption, WarmUp
-from bench.scenarios.production import measure
+from bench.scenarios.production import crowd, measure
+from bench.scenarios.production.crowding import crowded
 from bench.scenarios.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
 from bench.scenarios.production.workloads import STEADY
 from bench.servers import comparators, java
@@ -37,6 +38,7 @@ class Plan(msgspec.Struct, kw_only=True):
     rounds: int = 3
     seconds: float = 5.0
     warm_up_s: float = LIMIT_S
+    crowd: int = 0
     sessions: int = 10_000
     znodes: int = 1_000_000
     writes_per_s: float = 5000.0
@@ -52,15 +54,21 @@ def run(kinds: Sequence[type[JavaEnsemble]], names: Sequence[str], plan: Plan, f
             samples[name, figure][server].append(value)
 
     with ExitStack() as stack:
-        ensembles = [stack.enter_context(kind(folder / kind.name, plan.peers, plan.tls)) for kind in kinds]
+        ensembles = [
+            stack.enter_context(kind(folder / kind.name, plan.peers, plan.tls, extended_types=plan.crowd > 0))
+            for kind in kinds
+        ]
         for ensemble in ensembles:
             if "join" in names:
                 ensemble.heap_mb = max(ensemble.heap_mb, plan.znodes // JOIN_ZNODES_PER_HEAP_MB)
             ensemble.start()
             ensemble.wait_serving()
+        for ensemble in ensembles if plan.crowd else ():
+            stack.enter_context(crowded(ensemble, plan.crowd))
+        parent = crowd.WORK if plan.crowd else ""
         for name in names:
             if name in STEADY:
-                rounds = measure.steady(ensembles, name, plan.rounds, plan.seconds, plan.warm_up_s)
+                rounds = measure.steady(ensembles, name, plan.rounds, plan.seconds, plan.warm_up_s, parent)
                 for round_number, measured in enumerate(rounds):
                     for ensemble, figures in zip(ensembles, measured, strict=True):
                         record(name, ensemble.name, round_number, figures)
@@ -104,6 +112,9 @@ def production(
     rounds: Annotated[int, typer.Option(min=1, help="Rounds per workload.")] = 3,
     seconds: Annotated[float, typer.Option(min=0.1, help="Measured seconds per round of a steady workload.")] = 5.0,
     warm_up_s: LimitOption = LIMIT_S,
+    is_crowded: Annotated[
+        bool, typer.Option("--crowded", help="Fill the servers with 5,000 unrelated sessions and their znodes first.")
+    ] = False,
     sessions: Annotated[int, typer.Option(min=1, help="Sessions in the storm.")] = 10_000,
     znodes: Annotated[int, typer.Option(min=1, help="Size of the tree for join.")] = 1_000_000,
     writes_per_s: Annotated[float, typer.Option(min=1, help="Write rate during join.")] = 5000.0,
@@ -114,11 +125,13 @@ def production(
     out: Annotated[Path | None, typer.Option(help="Append JSON lines here [default: standard output].")] = None,
 ) -> None:
     """Measure production workloads on this server and on ZooKeeper, in alternating rounds."""
-    names = names or [name for name in WORKLOADS if peers >= 3 or name in STEADY]
+    names = names or [name for name in WORKLOADS if name in STEADY or (peers >= 3 and not is_crowded)]
     if unknown := set(names) - set(WORKLOADS):
         raise typer.BadParameter(f"unknown workload {min(unknown)}; choose from {', '.join(WORKLOADS)}")
     if peers < 3 and not set(names) <= set(STEADY):
         raise typer.BadParameter("storm and join need at least three peers")
+    if is_crowded and not set(names) <= set(STEADY):
+        raise typer.BadParameter("storm and join restart a server, which would disconnect the crowd")
     if tls not in TLS_MODES:
         raise typer.BadParameter(f"--tls must be one of {', '.join(TLS_MODES)}")
     kinds: list[type[JavaEnsemble]] = [OurEnsemble]
@@ -134,6 +147,7 @@ def production(
         rounds=rounds,
         seconds=seconds,
         warm_up_s=warm_up_s,
+        crowd=crowd.SIZE if is_crowded else 0,
         sessions=sessions,
         znodes=znodes,
         writes_per_s=writes_per_s,

@@ -19,11 +19,13 @@ class JavaEnsemble(JavaZooKeeper):
     sync_marker = b"Synchronizing with Learner sid"
     """The text that a leader logs once for each synchronization of a learner."""
 
-    def __init__(self, folder: Path, count: int, tls: str) -> None:
+    def __init__(self, folder: Path, count: int, tls: str, *, extended_types: bool = False) -> None:
         super().__init__(folder, count, many_clients=True)
         self._client_tls = None
         self._secure_ports = {}
         settings = {"admin.enableServer": "false"}
+        if extended_types:
+            settings["extendedTypesEnabled"] = "true"
         if tls != "none":
             context = self._write_certificates()
         for prefix in {"none": (), "clients": ("ssl",), "peers": ("ssl.quorum",), "all": ("ssl", "ssl.quorum")}[tls]:

@@ -30,19 +30,19 @@ _roots = (f"/run-{n}" for n in itertools.count())
 
 
 def steady(
-    ensembles: Sequence[JavaEnsemble], name: str, rounds: int, seconds: float, warm_up_s: float
+    ensembles: Sequence[JavaEnsemble], name: str, rounds: int, seconds: float, warm_up_s: float, parent: str = ""
 ) -> Iterator[list[Figures]]:
     """Run a steady workload. For each round, yield each ensemble's CPU time per unit of work, and its rate.
 
     The sessions stay open throughout, because opening new ones makes Java's JIT compile parts of the load again. A
-    round in which ZooKeeper is cold is repeated for all ensembles.
+    round in which ZooKeeper is cold is repeated for all ensembles. The workload's znodes are created below ``parent``.
     """
     warm_up = WarmUp(f"{JavaEnsemble.name}, {name}", warm_up_s)
     with ExitStack() as stack:
         loads: dict[JavaEnsemble, Load] = {}
         for ensemble in sorted(ensembles, key=lambda it: not it.is_jvm):  # Sessions would expire during a warm-up.
             loads[ensemble] = load = stack.enter_context(closing(ensemble.new_load()))
-            STEADY[name](load, next(_roots))
+            STEADY[name](load, parent + next(_roots))
             if ensemble.is_jvm:
                 warm_up.run(partial(_steady_round, {ensemble: load}, seconds))
             else:
