@@ -44,13 +44,14 @@ class CountedRoots(set):
 
 
 @pytest.mark.parametrize("depth", [3, 30])
-def test_ancestor_search_walks_up_from_a_path_only_once(depth):
+def test_ancestor_search_remembers_a_miss_until_it_is_reset(depth):
     roots, path = CountedRoots({"/other"}), "/a" * depth
     search = AncestorSearch(roots)
-    assert [search.covers(path) for _ in range(3)] == [False] * 3
-    assert roots.lookups == depth + 1
+    assert not search.covers(path)
+    assert (roots.lookups, search.misses) == (depth + 1, {path})
     roots.add("/a/a")
     search.reset()
+    assert not search.misses
     assert [search.covers(each) for each in (path, "/a/a", "/a/ab", "/a", "/")] == [True, True, False, False, False]
 
 
@@ -58,4 +59,4 @@ def test_ancestor_search_remembers_a_bounded_number_of_paths():
     search = AncestorSearch({"/other"})
     for number in range(MISSES_CHARS_MAX // 100):
         assert not search.covers(f"/{number:0500}")
-    assert 0 < sum(map(len, search._misses)) <= MISSES_CHARS_MAX
+    assert 0 < sum(map(len, search.misses)) <= MISSES_CHARS_MAX

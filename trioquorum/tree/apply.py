@@ -13,10 +13,10 @@ slices, in the same order. Between slices the tree holds part of the transaction
 is false. No client may observe that state: every path that will change is added to ``touched`` before the first change,
 and ``pipeline/slices.py`` delays reads of these paths.
 
-A short multi or closeSession can block the loop too, if its znodes have thousands of watchers. Counting them in advance
-would slow down every such transaction on a server with many clients. So ``LongTxn`` applies it in one step, unless its
-events fill a slice. Only then are its paths added to ``touched``, before the first pause. The events of a multi or
-closeSession are sent in batches (``tree/watches.py``), all of them before ``last_zxid`` advances.
+A short multi or closeSession can block the loop too, if its znodes have thousands of watchers. ``LongTxn`` then pauses
+by the number of events, and sends them in batches (``tree/watches.py``), all before ``last_zxid`` advances. Looking up
+the watchers of a short multi in advance would slow down every multi on a server with many clients. So its first slice
+begins at once, and its paths are added to ``touched`` only if it triggers a watch, before its first pause.
 
 ``LongTxn`` precomputes the expensive values and passes them to the next change in ``tree.summed`` (the checksum of
 large data) and ``tree.counted`` (the usage below the path of a new quota).
@@ -224,7 +224,12 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
     if type(record) is MultiTxn:
         is_eventful = events * len(record.txns or ()) > tree.slice_events
         return is_eventful and (txn.operations is not None or not has_failed(record))
-    return type(record) is CloseSessionTxn and events * _count_ephemerals(tree, txn, record) > tree.slice_events
+    if type(record) is not CloseSessionTxn or events * _count_ephemerals(tree, txn, record) <= tree.slice_events:
+        return False
+    for path in tree.ephemerals.get(txn.header.session, ()):  # noqa: SIM110 - faster than any()
+        if tree.watches.is_watched(path, parent_of(path)):
+            return True
+    return False
 
 
 def _count_ephemerals(tree: DataTree, txn: Txn, record: CloseSessionTxn) -> int:
@@ -260,21 +265,29 @@ class LongTxn:
         self.touched: set[str] = set()
         self.applied: Applied | None = None
         self._tree = tree
-        self._batches: list[EventBatch] | None = None  # the unsent events of a multi or closeSession
-        self._touched_on_pause: list[str] = []
-        self._slices = self._make_slices()
+        tree.whole = False
+        record = txn.record
+        # The unsent events. Other types advance ``last_zxid`` as they are applied, so their events cannot wait.
+        self._batches: list[EventBatch] | None = (
+            [] if type(record) is MultiTxn or type(record) is CloseSessionTxn else None
+        )
+        self._operations: list[Operation] = []  # of a short multi
+        self._results: list[Applied] = []
+        self._slices: Iterator[None] | None = None
+        if type(record) is MultiTxn and not _is_large(tree, txn):
+            self._operations = txn.operations or [Operation(part.type, decode_part(part)) for part in record.txns or ()]
+        else:
+            self._slices = self._make_slices()
 
     def apply_slice(self) -> bool:
         """Apply the next slice; return True when the transaction is complete."""
         watches = self._tree.watches
         watches.batches = self._batches
         try:
-            is_complete = next(self._slices, True)
+            is_complete = self._run_slice()
         finally:
             watches.batches = None
         if not is_complete:
-            self._touch(self._touched_on_pause)
-            self._touched_on_pause = []
             watches.events = 0
             return False
         header = self.txn.header
@@ -282,27 +295,31 @@ class LongTxn:
         self._tree.whole = True
         return True
 
+    def _run_slice(self) -> bool:
+        if self._slices is None:
+            if self._apply_operations() and not self._batches:
+                return True  # Most short multis trigger no watch, and generators would cost as much as an operation.
+            self._slices = self._send_events_after(self._finish_short_multi())
+        for _ in self._slices:
+            return False
+        return True
+
     def _make_slices(self) -> Iterator[None]:
-        self._tree.whole = False
         record = self.txn.record
         if type(record) is CloseSessionTxn:
-            listed = record.paths or []
-            is_large = _is_large(self._tree, self.txn)
-            return self._batch_events(self._close_session(listed) if is_large else self._close_small_session(listed))
+            if _is_large(self._tree, self.txn):
+                return self._send_events_after(self._close_session(record.paths or []))
+            return self._send_events_after(self._close_small_session(record.paths or []))
         if type(record) is MultiTxn:
-            is_large = _is_large(self._tree, self.txn)
-            return self._batch_events(self._multi(record) if is_large else self._short_multi(record))
+            return self._send_events_after(self._multi(record))
         if type(record) is CreateTxn and stats_target(record.path):
             return self._count_then_apply(record.path)
         return self._checksum_then_apply(record)
 
-    def _batch_events(self, slices: Iterator[None]) -> Iterator[None]:
-        """Return ``slices``, extended so that the events of each are collected, and sent in batches at its end."""
-        self._batches = []
-        return self._send_batches_after(slices, self._batches)
-
-    def _send_batches_after(self, slices: Iterator[None], batches: list[EventBatch]) -> Iterator[None]:
-        tree = self._tree
+    def _send_events_after(self, slices: Iterator[None]) -> Iterator[None]:
+        """Run ``slices``, and send the events that each of them has collected."""
+        tree, batches = self._tree, self._batches
+        assert batches is not None
         while True:
             is_last = next(slices, True)
             for batch in batches:
@@ -338,7 +355,8 @@ class LongTxn:
         """Like ``_close_session``, but pause only if the events fill a slice."""
         header = self.txn.header
         self._tree.sessions.pop(header.session, None)
-        self._touched_on_pause = paths = listed + sorted(self._find_unlisted(listed))
+        paths = listed + sorted(self._find_unlisted(listed))
+        self._touch(paths)
         yield from self._delete(paths)
         self.applied = Applied(0, header.type)
 
@@ -358,19 +376,21 @@ class LongTxn:
             delete_all(tree, paths[at : at + count], self.txn.header.zxid)
             at += count
 
-    def _short_multi(self, record: MultiTxn) -> Iterator[None]:
-        """Apply the operations of a multi, and pause only if their events fill a slice."""
-        tree, header = self._tree, self.txn.header
-        operations = self.txn.operations or [Operation(part.type, decode_part(part)) for part in record.txns or ()]
-        for operation in operations:
-            decoded: Any = operation.record
-            self._touched_on_pause.append(decoded.path)
-        done: list[Applied] = []
-        for operation in operations:
+    def _apply_operations(self) -> bool:
+        """Continue a short multi until its events fill a slice. Return whether all its operations are applied."""
+        tree, header, results = self._tree, self.txn.header, self._results
+        for operation in self._operations[len(results) :]:
             if tree.watches.events >= tree.slice_events:
-                yield
-            done.append(apply_part(tree, header, operation.type, operation.record))
-        self.applied = Applied(0, Op.MULTI, parts=done)
+                return False
+            results.append(apply_part(tree, header, operation.type, operation.record))
+        self.applied = Applied(0, header.type, parts=results)
+        return True
+
+    def _finish_short_multi(self) -> Iterator[None]:
+        records: list[Any] = [operation.record for operation in self._operations]
+        self._touch([record.path for record in records])
+        while not self._apply_operations():
+            yield
 
     def _multi(self, record: MultiTxn) -> Iterator[None]:
         """Decode and checksum all operations of a multi, then apply them one by one."""

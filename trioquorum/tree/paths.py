@@ -58,17 +58,16 @@ class AncestorSearch:
     after adding one.
     """
 
-    __slots__ = ("_chars", "_misses", "_roots")
+    __slots__ = ("_chars", "_roots", "misses")
 
     def __init__(self, roots: Container[str]) -> None:
         self._roots = roots
-        self._misses: set[str] = set()
+        self.misses: set[str] = set()
+        """Paths that are known to be outside all subtrees. Testing this first saves the call of ``covers``."""
         self._chars = 0
 
     def covers(self, path: str) -> bool:
         """Return whether ``path`` or one of its ancestors is a root."""
-        if path in self._misses:
-            return False
         ancestor = path
         while ancestor not in self._roots:
             if ancestor == ROOT:
@@ -80,12 +79,12 @@ class AncestorSearch:
     def _remember(self, path: str) -> None:
         if self._chars + len(path) > MISSES_CHARS_MAX:
             self.reset()
-        self._misses.add(path)
+        self.misses.add(path)
         self._chars += len(path)
 
     def reset(self) -> None:
         """Forget the results of earlier searches."""
-        self._misses.clear()
+        self.misses.clear()
         self._chars = 0
 
 

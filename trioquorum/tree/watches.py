@@ -242,7 +242,8 @@ class WatchTable:
             return True
         if not self._recursive:
             return False
-        return self._subtrees.covers(parent or path[: path.rfind("/")] or ROOT)
+        parent = parent or path[: path.rfind("/")] or ROOT
+        return parent not in self._subtrees.misses and self._subtrees.covers(parent)
 
     def triggered(self, path: str) -> tuple[Watcher, ...]:
         """Return the watchers to notify of a change of ``path``, and consume its one-shot watches."""

@@ -194,10 +194,12 @@ PROBES: Final[dict[str, Callable[[Driver], Turn]]] = {
 def prepare_turns(driver: Driver) -> Iterator[tuple[str, Turn]]:
     """Yield the name and turn of each probe, after a warm-up. The caller must process the turn before the next one."""
     for name, probe in PROBES.items():
+        # One request in thousands pays for emptying the caches of nodes, and the crowd would decide which one that is.
+        nodes = driver.ensemble.peers[0].db.tree.nodes
+        nodes._read_cache.clear()
         driver.ensemble.process(warm_up := probe(driver))
         driver.take_replies(warm_up)
         turn = probe(driver)
-        # Every thousandth changed znode pays for packing them all, and the crowd would decide which probe that is.
-        driver.ensemble.peers[0].db.tree.nodes._pack_dirty()
+        nodes._pack_dirty()
         yield name, turn
         driver.take_replies(turn)
