@@ -152,11 +152,11 @@ def test_failure_describes_the_server_that_responded(order, dial, text):
 async def test_probes_wait_until_a_timer_fires_on_time(late_timers, autojump_clock):
     probes = []
 
-    async def witness():
+    async def reference():
         probes.append(anyio.current_time())
         await is_down()
 
-    async with connect(is_silent, witness, wait=False):
+    async with connect(is_silent, reference, wait=False):
         for _ in range(late_timers):
             await anyio.sleep(0.4)
             autojump_clock.jump(0.3)

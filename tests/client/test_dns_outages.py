@@ -13,7 +13,7 @@ import trioquorum
 from tests.client.kit import BACKENDS
 from tests.kit.launcher import WITHIN_S, free_ports
 from trioquorum.client import connect_tcp
-from trioquorum.client.connecting import dns_srv, host_addresses, probes, servers
+from trioquorum.client.connecting import attempts, dns_srv, host_addresses, probes, servers
 from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
 from trioquorum.client.recipes import Lock
@@ -313,7 +313,7 @@ async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slower_than_s", [host_addresses.REFRESH_TIMEOUT_S, probes.PROBE_TIMEOUT_MS / 1000])
+@pytest.mark.parametrize("slower_than_s", [host_addresses.REFRESH_TIMEOUT_S, attempts.PROBE_TIMEOUT_S])
 async def test_data_loss_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch, slower_than_s):
     def resolve_slowly(host, *args, **options):
         time.sleep(slower_than_s + 0.1 if host in ("a.test", b"a.test") else 0)

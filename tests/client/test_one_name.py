@@ -234,7 +234,7 @@ async def test_name_follows_the_member_list_with_all_its_addresses(network):
         dialer = client.shared_session.dialer
         use_members(client.shared_session, [dialer.remote])
         assert [each.host for each in dialer.dials] == ["127.0.0.1", NAME, NAME, NAME]
-        assert dialer._find_share_s() == 5  # The name counts once beside the member list.
+        assert dialer._plan_attempt(0).slice_s == 5  # The name counts once beside the member list.
 
 
 @pytest.mark.parametrize("hosts", [NAME, f"{NAME},{V4[9]}"])

@@ -76,6 +76,14 @@ async def test_read_only_client_leaves_frozen_servers_for_one_without_a_quorum(c
             assert client.state is State.CONNECTED_READ_ONLY
 
 
+async def test_client_continues_at_the_server_that_has_reached_a_leader(autojump_clock):
+    async with open_network(3) as network:
+        network.degrade(Row("client", "cch", None), 0)
+        async with connect_tcp(NAME):
+            requested = [stream.address for stream in network.streams if stream._kind == "new"]
+        assert requested == [network.addresses[0], network.addresses[2]]
+
+
 class BalancedNetwork(Network):
     """Each address is a load balancer. It passes a connection to the next of ``chosen``, or to a random server."""
 

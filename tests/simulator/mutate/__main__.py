@@ -26,6 +26,7 @@ CORE_TESTS: Final = (
     "tests/protocol/scripts",
     "tests/storage/test_verdict.py",
     "tests/config/test_membership_rule.py",
+    "tests/client/test_attempt_policy.py",
     "tests/client/test_lock_rules.py",
 )
 """The tests that must catch the bugs of the core. They are quick and deterministic, so a verdict can be repeated."""

@@ -16,6 +16,7 @@ CORE: Final = (
     "zab/*.py",
     "storage/verdict.py",
     "config/membership.py",
+    "client/connecting/attempts.py",
     "client/leases/loss.py",
     "client/leases/ownership.py",
 )

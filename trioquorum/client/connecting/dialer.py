@@ -1,11 +1,9 @@
 """Keeps a session connected: the rotation through its servers, the backoff, and the probes for data loss.
 
 If the program gives only one host name, that name may stand for the whole ensemble, and each of its addresses counts as
-a server. The number of servers decides an attempt's timeout and witnesses, so the name is resolved before the attempt.
+a server. The number of servers decides an attempt's timeout and probes, so the name is resolved before the attempt.
 In a list of names, the addresses of a name belong to one server, and keep the order that the system prefers.
-
-A listed server gets its share of the timeout. An attempt at the only name gets the whole timeout, and ends after its
-share only if its server is cut off (``rivals.py``), or if its address is a load balancer with a dead server.
+``attempts.py`` decides when an attempt ends.
 """
 
 from __future__ import annotations
@@ -24,20 +22,11 @@ from anyio.abc import ByteStream, SocketAttribute
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.connect_failures import TIMED_OUT, Cause, ConnectFailure, classify_error
-from trioquorum.client.connecting.attempts import (
-    BALANCER_PROBES_MAX,
-    SHORT_ATTEMPT_S,
-    choose_witnesses,
-    end_if_dead,
-    is_long_attempt,
-    wait_for_leader,
-    wait_until_probe_due,
-)
+from trioquorum.client.connecting.attempts import AttemptPolicy, Probe, Rule, Stage, Wait
 from trioquorum.client.connecting.dns_srv import SrvName
 from trioquorum.client.connecting.host_addresses import FallbackGuard
 from trioquorum.client.connecting.link import Link
-from trioquorum.client.connecting.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable
-from trioquorum.client.connecting.rivals import NEW_SESSION_SHARES_MAX, wait_for_better_server
+from trioquorum.client.connecting.probes import LINK_ERRORS, DataLossDetector, Dial, closing, is_writable, run_probe
 from trioquorum.client.connecting.servers import (
     NEXT_ADDRESS_DELAY_S,
     Server,
@@ -53,7 +42,6 @@ from trioquorum.runtime.direct_stream import DirectStream, direct_io
 
 RECONNECT_DELAY_MS_MIN = 50  # delay after every server was tried once; doubles
 RECONNECT_DELAY_MS_MAX = 1_000
-FIRST_CONNECT_TIMEOUT_S_MIN = 1.0
 PROBE_MS_MIN = 100  # delay between probes for a writable server while connected read-only; doubles
 PROBE_MS_MAX = 60_000
 
@@ -93,7 +81,7 @@ class Dialer:
         self._failures: dict[int, ConnectFailure] = {}  # by id of the dial, the newest last
         self._timeout_failure = TIMED_OUT  # the failure if the current attempt times out now
         self._is_first_attempt = True
-        self._has_sent_request = False  # The current attempt has begun the session handshake.
+        self._stage = Stage.OPENING  # of the current attempt
 
     @property
     def main_failure(self) -> ConnectFailure:
@@ -162,7 +150,7 @@ class Dialer:
             began = anyio.current_time()
             if (index := await self._choose_server()) is None:
                 continue
-            served = await self._connect_with_witnesses(self.server, index)
+            served = await self._run_attempt(self.server, index)
             self._is_first_attempt = False
             self._log_end(served)
             # A connection that is dropped immediately counts as a failure.
@@ -186,7 +174,7 @@ class Dialer:
         # With a member list, the other servers must not wait for the name's lookup.
         if len(self._listed) > 1 or not self._is_only_name(server) or server.addresses is None:
             return index
-        with anyio.move_on_after(self._find_share_s()) as self.attempt:
+        with anyio.move_on_after(self._plan_attempt(index).slice_s) as self.attempt:
             await server.addresses.prefetch()
         if anyio.current_time() >= self.attempt.deadline and self.attempt.cancelled_caught:
             self.record_failure(TIMED_OUT)
@@ -197,19 +185,25 @@ class Dialer:
         self.server = self.dials[index := index % len(self.dials)]
         return index
 
-    def _find_share_s(self) -> float:
-        """Return the next attempt's share of the timeout, which leaves time to try every other server.
-
-        An attempt at the only name is long enough to try each of its addresses, because those of the second family come
-        last. Beside a member list that name counts once, because its addresses belong to the same servers.
-        """
-        core, count = self._session.core, len(self._listed if len(self._listed) > 1 else self.dials)
-        share_s = core.timeout_ms / 1000 / count
-        if not core.session:
-            share_s = min(share_s, max(self.connect_timeout_s / count, FIRST_CONNECT_TIMEOUT_S_MIN))
-        if self._is_only_name(server := self.server) and server.addresses is not None:
-            share_s = max(share_s, NEXT_ADDRESS_DELAY_S * server.addresses.count_addresses())
-        return min(share_s, core.timeout_ms / 1000, self.attempt_timeout_s)
+    def _plan_attempt(self, index: int) -> AttemptPolicy:
+        """Return the policy for an attempt at ``server``, whose position in ``dials`` is ``index``."""
+        session, server = self._session, self.server
+        addresses = server.addresses if self._is_only_name(server) else None
+        return AttemptPolicy(
+            servers=self.dials,
+            index=index,
+            listed_count=len(self._listed),
+            timeouts=self._timeouts,
+            all_addresses_s=NEXT_ADDRESS_DELAY_S * addresses.count_addresses() if addresses else 0,
+            session_timeout_s=session.core.timeout_ms / 1000,
+            connect_timeout_s=self.connect_timeout_s,
+            attempt_timeout_s=self.attempt_timeout_s,
+            disconnected_at=session.clock.to_deadline(self.disconnected_at),
+            uses_tls=isinstance(server, Server) and server.tls is not None,
+            has_session=bool(session.core.session),
+            holds_lock=session.lease.needed,
+            accepts_read_only=session.core.accepts_read_only,
+        )
 
     def _log_end(self, served: bool) -> None:
         """Log why a connection failed or ended: each reason once as a warning, repetitions at debug level."""
@@ -220,71 +214,35 @@ class Dialer:
         to = " to " if isinstance(self.server, Server) else ": "
         LOGGER.log(level, "%s%s%s", "lost the connection" if served else "no connection", to, failure)
 
-    async def _connect_with_witnesses(self, dial: Dial, index: int) -> bool:
-        """Run ``_connect_once``, and end a late attempt early if its server is dead or cut off."""
-        served, is_long = False, is_long_attempt(self._timeouts[index])
-        timeout_s = share_s = self._find_share_s()
-        is_split = len(self._listed) == 1 < len(self.dials)
-        servers = [each for each in self.dials if is_split and isinstance(each, Server)]
-        if servers:
-            timeout_s = min(self._session.core.timeout_ms / 1000, self.attempt_timeout_s)
+    async def _run_attempt(self, dial: Dial, index: int) -> bool:
+        """Run ``_connect_once`` beside the rules that may end the attempt early."""
+        served, policy, self._stage = False, self._plan_attempt(index), Stage.OPENING
+        if not policy.rules:
+            return await self._connect_once(dial, index, policy.timeout_s)
 
         async def connect() -> None:
             nonlocal served
-            served = await self._connect_once(dial, index, timeout_s)
+            served = await self._connect_once(dial, index, policy.timeout_s)
             tasks.cancel()
 
-        async def probe(witness: Dial) -> None:
-            await wait_until_probe_due()
-            if is_long:
-                await wait_for_leader(self.attempt, witness)
-            await end_if_dead(self.attempt, (servers and servers[index].pin_connected_address()) or dial, witness)
-
-        is_probed = not is_long or self._session.lease.needed
-        witnesses = choose_witnesses(self.dials, index, self._timeouts) if is_probed else []
-        if not (witnesses or servers):
-            return await self._connect_once(dial, index, timeout_s)
         async with background() as tasks:
             tasks.start_soon(connect)
-            for witness in witnesses:
-                tasks.start_soon(probe, witness)
-            if share_s < timeout_s:
-                tasks.start_soon(self._end_if_cut_off, servers, index, share_s, timeout_s)
-            if share_s < timeout_s and not is_long:
-                for other in (*witnesses, None):
-                    tasks.start_soon(self._end_if_backend_is_dead, servers[index], other, share_s)
+            for rule in policy.rules:
+                tasks.start_soon(self._execute_rule, policy, rule, dial)
         return served
 
-    async def _end_if_backend_is_dead(self, server: Server, witness: Dial | None, share_s: float) -> None:
-        """Time out the attempt after its share if its address leaves one of several probes unanswered.
-
-        The address may be a load balancer, which passes each connection to another server, so one answer says little.
-        A silent probe does not show that the attempt has reached the same server, so the attempt keeps its share.
-        Without a ``witness`` the address is its own, because another witness's probe may reach the dead server too.
-        """
-        await anyio.sleep(max(0, share_s - SHORT_ATTEMPT_S))
-        await wait_until_probe_due()
-        if server.tls is not None and self._has_sent_request:
-            return  # The server has completed a TLS handshake, and ZooKeeper logs an error for each probe.
-        if connected := server.pin_connected_address():
-            await end_if_dead(self.attempt, connected, witness or connected, BALANCER_PROBES_MAX)
-
-    async def _end_if_cut_off(self, servers: Sequence[Server], index: int, share_s: float, timeout_s: float) -> None:
-        """Time out the attempt at ``servers[index]`` if only another server reaches a leader, and continue there."""
-        if not (is_resumed := bool(self._session.core.session)):
-            share_s = max(share_s, min(timeout_s, self.connect_timeout_s) / NEW_SESSION_SHARES_MAX)
-        rival = await wait_for_better_server(
-            servers,
-            index,
-            share_s,
-            lambda: self.attempt.deadline < math.inf,
-            has_sent_request=lambda: self._has_sent_request,
-            is_resumed=is_resumed,
-            accepts_read_only=self._session.core.accepts_read_only,
-            disconnected_at=self._session.clock.to_deadline(self.disconnected_at),
-        )
-        if rival is not None:
-            self._next_index, self.attempt.deadline = rival, anyio.current_time()
+    async def _execute_rule(self, policy: AttemptPolicy, rule: Rule, dial: Dial) -> None:
+        find_address = dial.pin_connected_address if isinstance(dial, Server) else lambda: None
+        result = None
+        while order := policy.advance(rule, anyio.current_time(), self._stage, find_address(), result):
+            if isinstance(order, Wait):
+                await anyio.sleep(order.seconds)
+            elif isinstance(order, Probe):
+                result = await run_probe(order)
+            else:
+                self.attempt.deadline = anyio.current_time()
+                if order.index is not None:
+                    self._next_index = order.index
 
     async def _connect_once(self, dial: Dial, index: int, timeout_s: float) -> bool:
         """Run one connection until it ends; return whether the session was established on it."""
@@ -292,7 +250,7 @@ class Dialer:
         core, served, reached, guard = self._session.core, False, False, None
         try:
             with anyio.move_on_after(timeout_s) as attempt:
-                self.attempt, self._has_sent_request = attempt, False
+                self.attempt = attempt
                 await self._prepare_login(dial)
                 async with closing(await dial()) as stream:
                     reached = True
@@ -333,13 +291,14 @@ class Dialer:
             self.record_failure(failure)
 
     async def _handshake(self, stream: ByteStream | DirectStream, guard: FallbackGuard | None) -> Link:
-        link, self._has_sent_request = Link(self._session, stream), True
+        link, self._stage = Link(self._session, stream), Stage.REQUESTED
         if guard is None:
             await link.handshake()
         else:
             async with guard():
                 await link.handshake(accept_expiry=False)
-        self.attempt.deadline, self._last_failure, self._failures = math.inf, _NO_FAILURE, {}
+        self._stage, self.attempt.deadline = Stage.COMPLETE, math.inf
+        self._last_failure, self._failures = _NO_FAILURE, {}
         return link
 
     async def _serve(self, link: Link) -> None:

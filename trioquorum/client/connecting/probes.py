@@ -9,6 +9,7 @@ from typing import Final
 import anyio
 from anyio.abc import ByteStream
 
+from trioquorum.client.connecting.attempts import PROBE_TIMEOUT_S, Probe, ProbeResult, Question
 from trioquorum.client.connecting.servers import Server
 from trioquorum.client.four_letter import read_srvr
 from trioquorum.errors import LinkClosed, PeerProtocolError
@@ -19,7 +20,6 @@ Dial = Callable[[], Awaitable[ByteStream]]
 """Opens a connection to one server. Raises OSError or ``LinkClosed`` if the server is unreachable."""
 
 CLOSE_STREAM_TIMEOUT_MS: Final = 200
-PROBE_TIMEOUT_MS: Final = 1_000
 PROBE_BYTES_MAX: Final = 4 << 10
 
 RESET_AFTER_TIMEOUTS: Final = 1.5
@@ -64,54 +64,54 @@ class DataLossDetector:
         return anyio.current_time() - self._behind_since.get(index, math.inf) >= RESET_AFTER_TIMEOUTS * timeout_s
 
 
-async def query_served_zxid(dial: Dial) -> int | None:
+async def query_served_zxid(dial: Dial, timeout_s: float = PROBE_TIMEOUT_S) -> int | None:
     """Return a server's zxid if its ``srvr`` response shows that it serves with a quorum, and None otherwise."""
-    status = read_srvr((await _send_word(dial, b"srvr", b"\nNode count")).decode(errors="replace"))
+    response, _ = await _send_word(dial, b"srvr", b"\nNode count", timeout_s)
+    status = read_srvr(response.decode(errors="replace"))
     return status.zxid if status.role in ("standalone", "leader", "follower", "observer") and status.zxid >= 0 else None
 
 
 async def is_writable(dial: Dial) -> bool:
     """Return whether a server answers ``isro`` with ``rw`` in time."""
-    return await _send_word(dial, b"isro", b"rw") == b"rw"
+    response, _ = await _send_word(dial, b"isro", b"rw", PROBE_TIMEOUT_S)
+    return response == b"rw"
 
 
-async def reaches_leader(dial: Dial) -> bool:
-    """Return whether a server answers a request to resume a made-up session, for which it must ask its leader.
-
-    A server that is cut off still answers four-letter words, and a new session would cost two writes. A server that
-    knows that it has no leader closes the connection. The caller sets the timeout.
-    """
-    session = 1 + secrets.randbits(31)  # Real ids have a timestamp in higher bits.
-    request = frame(ConnectRequest(0, 0, 1, session, session_password(session)).encode() + b"\0")
-    return (await _send_word(dial, request, b"\0", math.inf)).startswith(b"\0")  # the top byte of a frame's length
-
-
-async def is_responsive(dial: Dial, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bool:
-    """Return whether a server answers ``isro`` in time, even if it has no leader or does not allow that word.
-
-    A TLS port only has to close an empty connection, which a frozen process does not do. A handshake would add load to
-    a link or a server that may be slow because it is overloaded.
-    """
+async def run_probe(probe: Probe) -> ProbeResult:
+    """Send a probe for an ``AttemptPolicy``, and return its result."""
+    dial, timeout_s = probe.server, probe.timeout_s
+    if probe.pin and isinstance(dial, Server):
+        dial = await dial.pin_last_addresses()
+    if probe.question is Question.HAS_LEADER:
+        return ProbeResult(dial, await query_served_zxid(dial, timeout_s) is not None)
+    if probe.question is Question.REACHES_LEADER:
+        # Resume a made-up session. A server that knows that it has no leader closes the connection.
+        session = 1 + secrets.randbits(31)  # Real ids have a timestamp in higher bits.
+        request = frame(ConnectRequest(0, 0, 1, session, session_password(session)).encode() + b"\0")
+        response, has_timed_out = await _send_word(dial, request, b"\0", timeout_s)
+        return ProbeResult(dial, response.startswith(b"\0"), has_timed_out)  # the top byte of a frame's length
     if not isinstance(dial, Server) or dial.tls is None:
-        return bool(await _send_word(dial, b"isro", b"rw", timeout_s))
-    with anyio.move_on_after(timeout_s), suppress(*LINK_ERRORS):
+        response, has_timed_out = await _send_word(dial, b"isro", b"rw", timeout_s)
+        return ProbeResult(dial, bool(response), has_timed_out)  # A server that forbids the word answers too.
+    # A TLS port only has to close an empty connection. A handshake would add load to a server that may be overloaded.
+    with anyio.move_on_after(timeout_s) as scope, suppress(*LINK_ERRORS):
         async with closing(await dial.connect_without_tls()) as stream:
             with suppress(*LINK_ERRORS):
                 await stream.send_eof()
                 await stream.receive()
-            return True
-    return False
+            return ProbeResult(dial, is_positive=True)
+    return ProbeResult(dial, is_positive=False, has_timed_out=scope.cancelled_caught)
 
 
-async def _send_word(dial: Dial, word: bytes, until: bytes, timeout_s: float = PROBE_TIMEOUT_MS / 1000) -> bytes:
-    """Send a four-letter word; return the response up to ``until``, the end of the stream or the timeout."""
+async def _send_word(dial: Dial, word: bytes, until: bytes, timeout_s: float) -> tuple[bytes, bool]:
+    """Send a word; return the response up to ``until`` or the end of the stream, and whether it has timed out."""
     response = b""
-    with anyio.move_on_after(timeout_s), suppress(*LINK_ERRORS):
+    with anyio.move_on_after(timeout_s) as scope, suppress(*LINK_ERRORS):
         async with closing(await dial()) as stream:
             await stream.send(word)
             while until not in response and len(response) < PROBE_BYTES_MAX:
                 response += await stream.receive(PROBE_BYTES_MAX)
-    return response
+    return response, scope.cancelled_caught
 
 
 @asynccontextmanager
