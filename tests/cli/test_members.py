@@ -1,6 +1,7 @@
 """``trioquorum members``: listing and changing the members of a running ensemble."""
 
 import json
+import socket
 from base64 import b64encode
 from hashlib import sha1
 
@@ -8,7 +9,10 @@ import pytest
 from typer.testing import CliRunner
 
 from trioquorum import cli
+from trioquorum.cli.members import _reject_implicit_tcp_links
+from trioquorum.errors import ConfigError
 from trioquorum.testing import ZooKeeper
+from trioquorum.zab.reconfig import parse_config
 
 pytestmark = pytest.mark.realtime
 
@@ -79,3 +83,19 @@ def test_change_that_cannot_be_made_completely_is_refused(zookeeper, tmp_path, w
     before = members(zookeeper).stdout
     result = members(zookeeper, *words, "--auth-file", str(tmp_path / "auth"))
     assert (result.exit_code, cause in result.stderr, members(zookeeper).stdout) == (code, True, before)
+
+
+@pytest.mark.parametrize("scheme", ["ws", "wss"])
+def test_line_without_urls_is_refused_among_websocket_members(scheme):
+    known = parse_config(f"server.1={scheme}://a:2888|{scheme}://a:3888:participant")
+    _reject_implicit_tcp_links("server.2=tcp://b:2888|tcp://b:3888:participant;2181", known)
+    with pytest.raises(ConfigError, match=f"write 'server.4={scheme}://"):
+        _reject_implicit_tcp_links("server.2=b:2888:3888;tcp://b:2181", known)
+
+
+def test_command_above_the_connection_limit_names_that_limit():
+    with ZooKeeper(1, {"limits": {"connections_per_ip_max": 1}}) as full:
+        host, port = full.hosts.split(":")
+        with socket.create_connection((host, int(port))):
+            refused = members(full, "--wait", "0.5")
+    assert (refused.exit_code, "maxClientCnxns" in refused.stderr) == (4, True), refused.stderr
