@@ -51,6 +51,11 @@ async def test_leader_is_a_quorum_alone_only_with_a_tie_breaker_of_two_voters(vo
     assert (await query(leading(NEWER, 0) | {"conf": text}, None)).quorum is quorum
 
 
+async def test_two_leaders_that_a_tie_breaker_permits_are_no_quorum():
+    answers = (leading(NEWER, 0) | {"conf": "hasOracle=true\n" + conf(sid, list_servers(2))["conf"]} for sid in (1, 2))
+    assert not (await query(*answers)).quorum
+
+
 async def test_leader_without_clients_shows_its_role_and_its_problems():
     answers = {
         "srvr": f"{NOT_SERVING}leadsWithoutClients={NEWER:#x}\n",
