@@ -219,21 +219,17 @@ def is_long(tree: DataTree, txn: Txn) -> bool:
         return True
     if not tree.watches.data.by_path and not tree.watches.child.by_path:
         return False
-    events = tree.watches.events_per_change_max()
     record = txn.record
     if type(record) is MultiTxn:
-        is_eventful = events * len(record.txns or ()) > tree.slice_events
+        is_eventful = len(record.txns or ()) * tree.watches.events_per_change_max() > tree.slice_events
         return is_eventful and (txn.operations is not None or not has_failed(record))
-    if type(record) is not CloseSessionTxn or events * _count_ephemerals(tree, txn, record) <= tree.slice_events:
+    paths = tree.ephemerals.get(txn.header.session) if type(record) is CloseSessionTxn else None
+    if paths is None or len(paths) * tree.watches.events_per_change_max() <= tree.slice_events:
         return False
-    for path in tree.ephemerals.get(txn.header.session, ()):  # noqa: SIM110 - faster than any()
+    for path in paths:  # noqa: SIM110 - faster than any()
         if tree.watches.is_watched(path, parent_of(path)):
             return True
     return False
-
-
-def _count_ephemerals(tree: DataTree, txn: Txn, record: CloseSessionTxn) -> int:
-    return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ())))
 
 
 def _is_large(tree: DataTree, txn: Txn) -> bool:
@@ -242,7 +238,7 @@ def _is_large(tree: DataTree, txn: Txn) -> bool:
         return False
     record = txn.record
     if type(record) is CloseSessionTxn:
-        return _count_ephemerals(tree, txn, record) > tree.slice_write_nodes
+        return max(len(record.paths or ()), len(tree.ephemerals.get(txn.header.session, ()))) > tree.slice_write_nodes
     if type(record) is MultiTxn:
         return is_long_record(record, tree.slice_write_nodes) and not has_failed(record)
     return is_long_record(record) or creates_quota(txn)

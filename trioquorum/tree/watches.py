@@ -83,7 +83,7 @@ _CHILDREN_CHANGED: Final = int(EventType.NODE_CHILDREN_CHANGED)
 class WatchTable:
     """Path → watcher → modes. Watchers are notified in the order in which they registered."""
 
-    __slots__ = ("_by_watcher", "_recursive", "_stale", "_subtrees", "by_path", "count")
+    __slots__ = ("_by_watcher", "_recursive", "_stale", "by_path", "count", "subtrees")
 
     def __init__(self) -> None:
         self.by_path: dict[str, Watcher | _Watchers] = {}
@@ -95,7 +95,8 @@ class WatchTable:
         self._by_watcher: dict[Watcher, str | PathSet] = {}
         self._stale: list[tuple[Watcher, PathSet]] = []
         self._recursive: dict[str, dict[Watcher, None]] = {}
-        self._subtrees = AncestorSearch(self._recursive)
+        self.subtrees = AncestorSearch(self._recursive)
+        """The search for a recursive watch at or above a path."""
         self.count = 0
         """Number of (path, watcher) pairs."""
 
@@ -159,7 +160,7 @@ class WatchTable:
     def _add_recursive(self, path: str, watcher: Watcher) -> None:
         if path not in self._recursive:
             self._recursive[path] = {}
-            self._subtrees.reset()
+            self.subtrees.reset()
         self._recursive[path][watcher] = None
 
     def _remove_recursive(self, path: str, watcher: Watcher) -> None:
@@ -243,7 +244,7 @@ class WatchTable:
         if not self._recursive:
             return False
         parent = parent or path[: path.rfind("/")] or ROOT
-        return parent not in self._subtrees.misses and self._subtrees.covers(parent)
+        return parent not in self.subtrees.misses and self.subtrees.covers(parent)
 
     def triggered(self, path: str) -> tuple[Watcher, ...]:
         """Return the watchers to notify of a change of ``path``, and consume its one-shot watches."""
@@ -398,8 +399,10 @@ class WatchTables:
 
     def is_watched(self, path: str, parent: str) -> bool:
         """Return whether creating or deleting ``path`` may trigger a watch."""
-        by_path = self.child.by_path
-        return parent in by_path or path in by_path or self.data.is_watched(path, parent)
+        data, child = self.data, self.child
+        if parent in child.by_path or path in child.by_path or path in data.by_path:
+            return True
+        return parent not in data.subtrees.misses and data.is_watched(path, parent)
 
     def created(self, path: str, parent: str, zxid: int, acl: AclList, parent_acl: AclList) -> None:
         """Trigger the watches for a created node."""

@@ -194,12 +194,14 @@ PROBES: Final[dict[str, Callable[[Driver], Turn]]] = {
 def prepare_turns(driver: Driver) -> Iterator[tuple[str, Turn]]:
     """Yield the name and turn of each probe, after a warm-up. The caller must process the turn before the next one."""
     for name, probe in PROBES.items():
-        # One request in thousands pays for emptying the caches of nodes, and the crowd would decide which one that is.
-        nodes = driver.ensemble.peers[0].db.tree.nodes
-        nodes._read_cache.clear()
+        # Some requests pay for periodic work: emptying the caches of nodes, or predicting a digest. The size of the
+        # crowd would decide which ones, so each period is restarted.
+        service = driver.ensemble.peers[0].service
+        service.tree.nodes._read_cache.clear()
         driver.ensemble.process(warm_up := probe(driver))
         driver.take_replies(warm_up)
         turn = probe(driver)
-        nodes._pack_dirty()
+        service.tree.nodes._pack_dirty()
+        service._digests._txns_without_digest = 0
         yield name, turn
         driver.take_replies(turn)
