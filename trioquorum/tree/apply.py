@@ -270,8 +270,10 @@ class LongTxn:
         self._operations: list[Operation] = []  # of a short multi
         self._results: list[Applied] = []
         self._slices: Iterator[None] | None = None
-        if type(record) is MultiTxn and not _is_large(tree, txn):
-            self._operations = txn.operations or [Operation(part.type, decode_part(part)) for part in record.txns or ()]
+        if txn.operations is not None:
+            self._operations = txn.operations
+        elif type(record) is MultiTxn and not _is_large(tree, txn):
+            self._operations = [Operation(part.type, decode_part(part)) for part in record.txns or ()]
         else:
             self._slices = self._make_slices()
 
@@ -286,9 +288,10 @@ class LongTxn:
         if not is_complete:
             watches.events = 0
             return False
-        header = self.txn.header
-        self._tree.last_zxid = max(self._tree.last_zxid, header.zxid)
-        self._tree.whole = True
+        tree, zxid = self._tree, self.txn.header.zxid
+        if zxid > tree.last_zxid:
+            tree.last_zxid = zxid
+        tree.whole = True
         return True
 
     def _run_slice(self) -> bool:

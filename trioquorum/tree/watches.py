@@ -395,7 +395,7 @@ class WatchTables:
 
     def events_per_change_max(self) -> int:
         """Return an upper bound on the events of one change. A child watcher can get two for a deletion."""
-        return self.data.watchers() + 2 * self.child.watchers()
+        return len(self.data._by_watcher) + 2 * len(self.child._by_watcher)
 
     def is_watched(self, path: str, parent: str) -> bool:
         """Return whether creating or deleting ``path`` may trigger a watch."""

@@ -194,8 +194,8 @@ PROBES: Final[dict[str, Callable[[Driver], Turn]]] = {
 def prepare_turns(driver: Driver) -> Iterator[tuple[str, Turn]]:
     """Yield the name and turn of each probe, after a warm-up. The caller must process the turn before the next one."""
     for name, probe in PROBES.items():
-        # Some requests pay for periodic work: emptying the caches of nodes, or predicting a digest. The size of the
-        # crowd would decide which ones, so each period is restarted.
+        # Some requests pay for periodic work: emptying the caches of nodes, or computing a digest. The size of the
+        # crowd would decide which ones, so this work is kept out of the counted turn.
         service = driver.ensemble.peers[0].service
         service.tree.nodes._read_cache.clear()
         driver.ensemble.process(warm_up := probe(driver))
@@ -203,5 +203,6 @@ def prepare_turns(driver: Driver) -> Iterator[tuple[str, Turn]]:
         turn = probe(driver)
         service.tree.nodes._pack_dirty()
         service._digests._txns_without_digest = 0
+        service.db.digests.exact = False  # Otherwise every 128th transaction records the digest.
         yield name, turn
         driver.take_replies(turn)
