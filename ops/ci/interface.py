@@ -155,7 +155,7 @@ def _members(path: str, kind: type) -> Iterator[str]:
         yield from (f"{path} is {base.__name__}" for base in kind.__mro__[1:-3] if not base.__name__.startswith("_"))
     names = set()
     for base in (each for each in kind.__mro__ if each.__module__.startswith("trioquorum")):
-        if base is AsyncOnly:  # Its ``__enter__`` only raises an error.
+        if base is AsyncOnly:  # Its ``__enter__`` or ``__exit__`` only raises an error.
             continue
         names |= {*vars(base), *inspect.get_annotations(base)}
         if inspect.isfunction(constructor := vars(base).get("__init__")):

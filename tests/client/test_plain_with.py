@@ -2,6 +2,8 @@
 
 import inspect
 import re
+from contextlib import AbstractContextManager
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -31,6 +33,10 @@ def assert_refused(block, name):
     with pytest.raises(TypeError, match=rf"`async with`.*`trioquorum\.client\.blocking\.{name}`"), block:
         pass
     assert inspect.isclass(getattr(blocking, name))
+    # Dependency-injection libraries choose between `with` and `async with` by these tests.
+    assert not isinstance(block, AbstractContextManager)
+    assert not any(hasattr(block, method) or method in dir(block) for method in ("__enter__", "__exit__"))
+    assert all(hasattr(type(block), each) for each in dir(type(block)))
 
 
 async def test_every_block_of_every_recipe_names_its_blocking_class(autojump_clock):
@@ -68,3 +74,8 @@ async def test_block_still_works_as_a_decorator(autojump_clock):
             return len(await lock.contenders())
 
         assert [await count_holders(), await count_holders(), len(await lock.contenders())] == [1, 1, 0]
+
+
+def test_mock_refuses_a_plain_with():
+    with pytest.raises(TypeError), create_autospec(recipes.Lock, instance=True):
+        pass

@@ -1,9 +1,10 @@
 """Explains the mistake if a program uses a plain ``with`` on an object of the async client."""
 
+import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -13,16 +14,39 @@ _BLOCKING_NAMES: Final = {"Connection": "Client", "_QueuedLock": "ReadWriteLock"
 """The async classes whose counterparts in ``trioquorum.client.blocking`` have other names."""
 
 
+class _PlainWithError(TypeError, AttributeError):
+    """The ``TypeError`` of a plain ``with``. It is also an ``AttributeError``, so that ``hasattr`` returns False."""
+
+
+class _MissingMethod:
+    """A descriptor whose lookup on an instance fails with an error that names the alternatives to ``with``."""
+
+    def __get__(self, instance: "AsyncOnly | None", owner: type) -> Self:
+        if instance is None:
+            return self
+        own = next(it for it in instance._owner_class().__mro__ if it.__module__.startswith("trioquorum.client."))
+        name = _BLOCKING_NAMES.get(own.__name__, own.__name__)
+        raise _PlainWithError(
+            f"the async {name} needs `async with`; for a plain `with`, use `trioquorum.client.blocking.{name}`"
+        )
+
+
 class AsyncOnly:
-    """A base class for async context managers, whose ``with`` raises a ``TypeError`` that names the alternatives."""
+    """A base class for async context managers, whose ``with`` raises a ``TypeError`` that names the alternatives.
+
+    The object must not pass for a synchronous context manager, because libraries such as dependency-injector and svcs
+    would then enter or exit it as one. So the class defines only the method that ``with`` looks up first.
+    """
 
     if not TYPE_CHECKING:  # A type checker must still reject ``with``.
+        if sys.version_info >= (3, 14):
+            __exit__ = _MissingMethod()
+        else:
+            __enter__ = _MissingMethod()
 
-        def __enter__(self) -> NoReturn:
-            raise _plain_with_error(self._owner_class())
-
-        def __exit__(self, *_: object) -> None:
-            """Do nothing. Python looks this method up before it calls ``__enter__``."""
+    def __dir__(self) -> list[str]:
+        """Omit the missing method, because programs call ``getattr`` with each name that ``dir`` lists."""
+        return [name for name in super().__dir__() if name not in ("__enter__", "__exit__") or hasattr(self, name)]
 
     def _owner_class(self) -> type:
         return type(self)
@@ -66,11 +90,3 @@ def async_only(method: Callable[Concatenate[R, P], M]) -> Callable[Concatenate[R
         return _AsyncBlock(recipe, method(recipe, *args, **options))
 
     return block
-
-
-def _plain_with_error(kind: type) -> TypeError:
-    own = next(base for base in kind.__mro__ if base.__module__.startswith("trioquorum.client."))
-    name = _BLOCKING_NAMES.get(own.__name__, own.__name__)
-    return TypeError(
-        f"the async {name} needs `async with`; for a plain `with`, use `trioquorum.client.blocking.{name}`"
-    )
