@@ -34,6 +34,7 @@ def test_every_setting_is_drawn_or_listed_with_a_reason(plans):
         name: value for kind in (Settings, Limits, Throttles) for name, value in msgspec.structs.asdict(kind()).items()
     }
     tables = [reconfig.SETTINGS, *(table for plan in plans for table in (plan.settings, plan.limits, plan.throttles))]
+    tables += [plan.founding for plan in plans]
     varied = {name for table in tables for name, value in table.items() if value != defaults[name]}
     assert defaults.keys() - varied == NOT_DRAWN.keys(), (
         "draw it in simulator/tuning.py, or list it in NOT_DRAWN with the reason"

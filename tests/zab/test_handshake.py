@@ -1,5 +1,6 @@
 """The epoch and history of a new term: scripted scenarios, and the edge cases of each rule."""
 
+import itertools
 from pathlib import Path
 
 import pytest
@@ -250,15 +251,24 @@ def test_leader_eligibility_with_empty_disks_or_changed_members(
 
 
 @pytest.mark.parametrize("known", [(1, 0), (1, 1 << 32), (3, 2 << 32)])
-def test_epochs_without_transactions_do_not_count_as_history(known: tuple[int, int]) -> None:
-    """The first leader of a new ensemble dies before the third voter has joined it."""
-    for untouched in (True, False):
+def test_founder_counts_an_empty_voter_only_if_it_has_promised_the_founders_epoch(known: tuple[int, int]) -> None:
+    """The first start was interrupted before that voter wrote its currentEpoch. A lost disk forgets the promise."""
+    for untouched, promised in itertools.product((True, False), range(5)):
         agreement = EpochAgreement(2, THREE, 3, written_under=(THREE,))
         agreement.set_leader_summary(*known, untouched=untouched)
         agreement.propose_epoch(2, 3)
-        agreement.propose_epoch(1, 0)
+        agreement.propose_epoch(1, promised)
         agreement.ack_epoch(2, *known)
-        assert agreement.ack_epoch(1, *EMPTY) == untouched
+        assert agreement.ack_epoch(1, *EMPTY) == (untouched and promised == known[0])
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_empty_quorum_founds_after_its_wait_or_with_all_voters(has_waited: bool) -> None:
+    agreement = EpochAgreement(2, THREE, 0, written_under=(THREE,))
+    agreement.set_leader_summary(*EMPTY, has_waited=has_waited)
+    for sid in (2, 1, 3):
+        agreement.propose_epoch(sid, 0)
+    assert [agreement.ack_epoch(sid, *EMPTY) for sid in (2, 1, 3)] == [False, has_waited, True]
 
 
 def test_obstacle_lists_empty_and_missing_voters() -> None:

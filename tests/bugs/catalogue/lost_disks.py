@@ -12,6 +12,7 @@ from tests.simulator.test_rollbacks import run_phase
 from trioquorum.simulator.plan import FAILED_WINNER
 from trioquorum.zab.losses import LossKind
 
+AGREEMENT = "zab.handshake:EpochAgreement"
 SURVIVE = "acknowledged writes survive every leader"
 LOST = (SURVIVE, "a leader has delivered all of earlier epochs", "one leader per epoch")
 DIFFERS = "no member serves a tree that differs from its leader's"
@@ -28,6 +29,10 @@ LOST_LOG = (
 
 When peer 1 returns, only peer 3 has those writes, so peers 1 and 2 must not establish a leader without it.
 """
+
+
+def founding_plan(wait_ms):
+    return directed_plan(founding={"founding_wait_ms": wait_ms})
 
 
 def run_rollback_phases(tree_digests):
@@ -51,6 +56,25 @@ voters_without_data_vouch_for_others = Bug(
     DirectedPlan(
         directed_plan(fault(FAILED_WINNER)), SURVIVE, "a sync never truncates a commit", phases=["link faults"]
     ),
+)
+
+founder_without_transactions_takes_the_ensemble_for_new = Bug(
+    edit(f"{AGREEMENT}.set_leader_summary", "has_waited and current_epoch == 0", "(has_waited or current_epoch > 0)"),
+    ModelChecker("idle-founder"),
+    ModelChecker("five-idle-founders"),
+    DirectedPlan(founding_plan(0), *LOST, phases=["founding"]),
+)
+
+founder_forgets_who_promised_its_epoch = Bug(
+    prepend(f"{AGREEMENT}._is_interrupted_founder", "return False"),
+    ModelChecker("first-start", "no leader can be established"),
+    DirectedPlan(founding_plan(0), "an interrupted first start finishes", phases=["founding"]),
+)
+
+empty_quorum_does_not_wait = Bug(
+    edit(f"{AGREEMENT}.set_leader_summary", "untouched and has_waited", "untouched"),
+    ModelChecker("founding-wait", "has a second leader"),
+    DirectedPlan(founding_plan(30_000), *LOST, "an empty quorum waits", phases=["founding"]),
 )
 
 lost_files_go_unnoticed = Bug(

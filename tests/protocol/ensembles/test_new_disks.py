@@ -52,21 +52,22 @@ async def test_checker_detects_lost_writes_when_all_disks_are_wiped(autojump_clo
 
 @pytest.mark.parametrize("gone", [2, 3])
 @pytest.mark.parametrize("restarted", [False, True])
-async def test_empty_ensemble_accepts_late_first_time_voter(
+async def test_founder_without_transactions_waits_beside_first_time_voter(
     gone: int, restarted: bool, autojump_clock: MockClock
 ) -> None:
-    """Peer 3 led the first epoch, in which nothing was written: the last peer has missed nothing."""
+    """Nothing was written, but the remaining founder cannot tell that from writes by the other two and a lost disk."""
     async with open_ensemble(MemoryNetwork(), start=False) as ensemble:
         await ensemble.start(2, 3)
         assert await ensemble.wait_serving(2, 3) == 3
         left = 5 - gone
         await ensemble.stop(*((2, 3) if restarted else (gone,)))
         await ensemble.start(*((1, left) if restarted else (1,)))
-        await ensemble.wait_serving(1, left)
-        await _write(ensemble, "/a")
+        await trio.sleep(60)
+        assert ensemble.leader() is None
+        reported = events_of(ensemble, VotersWithoutData, left)[0].event
+        assert (reported.empty, reported.missing) == ((1,), (gone,))
         await ensemble.start(gone)
         await ensemble.wait_serving()
-        assert events_of(ensemble, VotersWithoutData) == []
 
 
 async def test_empty_voter_does_not_complete_quorum_of_ensemble_with_data(autojump_clock: MockClock) -> None:

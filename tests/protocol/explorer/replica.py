@@ -66,8 +66,9 @@ class RoleOver(Exception):
 class Replica:
     """A peer. ``log`` holds (zxid, payload) records, of which ``flushed`` are durable."""
 
-    def __init__(self, sid, config):
+    def __init__(self, sid, config, founding_wait_ms=0):
         self.sid = sid
+        self.founding_wait_ms = founding_wait_ms
         self.accepted = self.current = self.flushed = 0
         self.loss = None
         self.damaged_up_to = None
@@ -627,5 +628,12 @@ class Leading:
 
 def new_agreement(peer):
     agreement = EpochAgreement(peer.sid, peer.committed, peer.accepted, peer.last_seen, written_under=(peer.committed,))
-    agreement.set_leader_summary(peer.epoch, peer.last_zxid, complete=peer.complete, usable=peer.standing.usable)
+    agreement.set_leader_summary(
+        peer.epoch,
+        peer.last_zxid,
+        untouched=peer.complete and not peer.log,  # At worst, no vote has shown it a transaction.
+        has_waited=peer.founding_wait_ms >= 0,  # A bounded wait can end at any moment.
+        complete=peer.complete,
+        usable=peer.standing.usable,
+    )
     return agreement

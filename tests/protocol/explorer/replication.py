@@ -60,6 +60,8 @@ class Replication:
     With ``snapshots``, every synchronization is a SNAP. ``version`` is that of the first configuration; 0 means that
     reconfiguration is enabled but was never used. ``refusals`` counts the TRUNCs that a learner refuses. Its second
     connection may reach the same leader in the same term, or in a later one.
+
+    With ``starts_empty``, the search starts before the first term instead, and peers without a transaction lead too.
     """
 
     voters: int = 3
@@ -77,6 +79,8 @@ class Replication:
     version: int = 1
     early_commit: bool = False
     snapshots: bool = False
+    starts_empty: bool = False
+    founding_wait_ms: int = 0
     losses: tuple = ()
     instant: tuple = ()
     only: tuple = ()
@@ -98,13 +102,13 @@ class ReplicationModel(Model):
         self._election_joins = cache(election_joins)  # For this search only: a safeguard may have been removed.
 
     def initial(self):
-        peers = tuple(
-            self.replicas.add(Replica(sid, configuration(self.voters, self.bounds.version))) for sid in self.ids
-        )
+        config = configuration(self.voters, self.bounds.version)
+        peers = tuple(self.replicas.add(Replica(sid, config, self.bounds.founding_wait_ms)) for sid in self.ids)
         world = World(self, State(peers))
-        world.start_term(1, self.ids)
-        world.call(1, "on", "write")
-        world.settle(EVERYTHING)
+        if not self.bounds.starts_empty:
+            world.start_term(1, self.ids)
+            world.call(1, "on", "write")
+            world.settle(EVERYTHING)
         for line in filter(None, self.bounds.setup.split(";")):
             world.act(*parse_action(line.split()))
             world.settle(self.bounds.instant)
@@ -134,7 +138,7 @@ class ReplicationModel(Model):
         for peer in peers:
             yield from self._role_actions(peer, left)
             yield from self._fault_actions(peer, peers, left)
-            if left["terms"] and peer.sid in peer.committed.voters and peer.log:
+            if left["terms"] and self._may_lead(peer):
                 yield "lead", peer.sid
             if peer.redials is not None and peers[peer.redials - 1].leads:
                 yield "redial", peer.sid
@@ -143,6 +147,9 @@ class ReplicationModel(Model):
                     yield "join", peer.sid, other.sid
                 if peer.role is None and other.committed.version > peer.committed.version:
                     yield "learn-config", peer.sid, other.sid
+
+    def _may_lead(self, peer):
+        return peer.sid in peer.committed.voters and (peer.log or self.bounds.starts_empty)
 
     def _may_join(self, peer, leader, peers):
         """A voter without an epoch joins a leader that is still being elected, or else if its election decides so."""
@@ -220,7 +227,7 @@ class ReplicationModel(Model):
         peers = [self.replicas[number] for number in disks]
         found = []
         for size in range(1, len(peers)):
-            for group in combinations([peer for peer in peers if peer.current and peer.complete], size):
+            for group in filter(has_history, combinations(peers, size)):
                 newest = max((peer.committed for peer in group), key=lambda config: config.version)
                 pending = [peer.last_seen for peer in group if peer.last_seen.version > newest.version]
                 ids = tuple(peer.sid for peer in group)
@@ -241,7 +248,7 @@ class ReplicationModel(Model):
         newest = max(group, key=lambda other: world.peer(other).committed.version)
         for other in group:
             world.learn_config(other, newest)
-        if sid not in world.peer(sid).committed.voters or not world.peer(sid).log:
+        if not self._may_lead(world.peer(sid)):
             return None
         for other in group:
             # The election has the candidate fetch the history of a voter of a pending configuration (§5.3).
@@ -254,6 +261,12 @@ class ReplicationModel(Model):
             if world.peer(sid).leads and world.peer(sid).role.serving:
                 return sid, world.peer(sid).log
         return None
+
+
+def has_history(group):
+    """Return whether each peer has a complete history, or was interrupted in a first start with the others."""
+    founded = 0 if any(peer.log for peer in group) else max(peer.current for peer in group)
+    return all(peer.complete and (peer.current or 0 < founded == peer.accepted) for peer in group)
 
 
 def may_fetch(peer, source):
@@ -441,11 +454,23 @@ class World:
         self.call(sid, "lose", fault)
 
     def _before_data_loss(self, sid):
-        """Returning from a data loss is assumed to outlast initLimit, so every discovery that it joined is over."""
+        """Returning from a data loss is assumed to outlast initLimit, so every discovery that it joined is over.
+
+        So is a term in which the other voters leave a proposal unacknowledged. Only the rule for an interrupted first
+        start depends on that, so the other searches do not assume it.
+        """
         self.spend("lost_disks")
         for other in self.model.ids:
             if (sid, other) in self.up and not self.peer(other).role.serving:
                 self.call(other, "leave")
+            if self.model.bounds.starts_empty and self.peer(other).leads and not self._has_quorum_without(other, sid):
+                self.call(other, "leave")
+
+    def _has_quorum_without(self, leader, sid):
+        """Return whether a quorum without ``sid`` has flushed the whole log of ``leader``."""
+        log = self.peer(leader).log
+        others = {it.sid for it in map(self.peer, self.model.ids) if it.log[: it.flushed] == log} - {sid}
+        return self.peer(leader).committed.contains_quorum(others)
 
     def transfer(self, sid, source, steps=None, interruption="leave"):
         self.spend("transfers")
