@@ -227,7 +227,7 @@ def containers(night: Night) -> Iterator[Step]:
     No acknowledged write may be lost. A slice builds the images and runs one deployment. The campaign installs podman,
     containerd, Kubernetes, Helm, rclone and cert-manager, and has been run only with version 1 of control groups.
     """
-    helm = (f"helm-{part}" for part in ("upgrade", "resize", "secure", "restore"))
+    helm = (f"helm-{part}" for part in ("upgrade", "resize", "secure", "restore", "volumes"))
     kubernetes = (f"programs {stage}" for stage in ("api-server", "kubelet", "locks", "chart-clients", *helm))
     deployments = ("compose", "compose-app", "compose-clients", "systemd", *kubernetes)
     stages = " ".join(deployments[number - 1] for number in night.slices(len(deployments)))

@@ -34,6 +34,7 @@ STAGES = {
     "helm-resize": chart.run_resizes,
     "helm-secure": chart.run_secured,
     "helm-restore": chart.run_restores,
+    "helm-volumes": chart.run_volume_losses,
     "chart-clients": use_chart,
 }
 ONLINE_STAGES = ("images", "programs")

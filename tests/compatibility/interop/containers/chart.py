@@ -16,12 +16,22 @@ import trustme
 from kazoo.security import READ_ACL_UNSAFE
 
 from tests.compatibility.interop.containers import images
-from tests.compatibility.interop.containers.chart_restores import Backup, restore_from_bucket, restore_one_server
+from tests.compatibility.interop.containers.chart_restores import (
+    Backup,
+    restore_beside_go_client,
+    restore_from_bucket,
+    restore_one_server,
+)
+from tests.compatibility.interop.containers.chart_volumes import (
+    lose_beside_running_survivor,
+    lose_beside_stopped_survivor,
+)
 from tests.compatibility.interop.containers.cluster import Cluster
 from tests.compatibility.interop.containers.commands import report, require, run, wait_for
 from tests.compatibility.interop.containers.manifests import read_script
 from tests.compatibility.interop.containers.release import CHART, Release, read_children
 from tests.compatibility.interop.containers.workload import PARENT, UNAVAILABLE
+from tests.kit.earlier_versions import COMMITS
 from tests.project.docs.pages import ROOT
 
 VOLUMES = 28
@@ -35,8 +45,10 @@ def run_upgrades(cache, scratch):
     """The stage ``helm-upgrade``."""
     images.build_earlier_image(scratch, images.BEFORE_CHART, images.BEFORE_CHART_COMMIT)
     images.build_earlier_image(scratch, images.FIRST_CHART, images.FIRST_CHART_COMMIT)
-    scenarios = (upgrade_manifest, upgrade_with_helm_3, upgrade_with_helm_4)
-    run_scenarios(Cluster(cache, scratch), scratch, scenarios, images.BEFORE_CHART, images.FIRST_CHART)
+    images.build_earlier_image(scratch, images.SECOND_CHART, images.SECOND_CHART_COMMIT)
+    scenarios = (upgrade_manifest, upgrade_with_helm_3, upgrade_with_helm_4, upgrade_chart_before_image)
+    earlier_images = (images.BEFORE_CHART, images.FIRST_CHART, images.SECOND_CHART)
+    run_scenarios(Cluster(cache, scratch), scratch, scenarios, *earlier_images)
 
 
 def run_resizes(cache, scratch):
@@ -53,7 +65,14 @@ def run_restores(cache, scratch):
     """The stage ``helm-restore``."""
     cluster = Cluster(cache, scratch)
     images.build_rclone_image(scratch, cluster.rclone)
-    run_scenarios(cluster, scratch, (restore_one_server, restore_from_bucket), images.RCLONE)
+    images.build_holders_image(scratch)
+    scenarios = (restore_one_server, restore_from_bucket, restore_beside_go_client)
+    run_scenarios(cluster, scratch, scenarios, images.RCLONE, images.HOLDERS)
+
+
+def run_volume_losses(cache, scratch):
+    """The stage ``helm-volumes``."""
+    run_scenarios(Cluster(cache, scratch), scratch, (lose_beside_running_survivor, lose_beside_stopped_survivor))
 
 
 def run_scenarios(cluster, scratch, scenarios, *further_images):
@@ -113,7 +132,7 @@ def upgrade_with_helm_3(release):
     """From the chart and the image of 0.8.0, with TLS and passwords."""
     release.helm_version = 3
     credentials = Credentials(release.cwd)
-    _install_first_chart(release, read_script("--from-file"))
+    _install_earlier_chart(release, "0.8.0", read_script("--from-file"))
     with (
         release.make_workload(port=2281, **credentials.client_options()) as workload,
         _holding_securely(release, workload) as verify,
@@ -123,16 +142,30 @@ def upgrade_with_helm_3(release):
 
 def upgrade_with_helm_4(release):
     """From the chart and the image of 0.8.0, with the default values."""
-    _install_first_chart(release, f"helm install zookeeper {CHART} --wait")
+    _install_earlier_chart(release, "0.8.0", f"helm install zookeeper {CHART} --wait")
     with release.make_workload() as workload, release.holding_lock(workload) as verify:
         _upgrade_first_chart(release, verify, "kubectl exec zookeeper-0 -- trioquorum status")
 
 
-def _install_first_chart(release, script):
-    (release.cwd / "first").mkdir()
-    run("git", "archive", "--output", release.cwd / "first.tar", images.FIRST_CHART_COMMIT, CHART, cwd=ROOT)
-    release.run("tar --extract --file=first.tar --directory=first")
-    release.run(script.replace(CHART, f"first/{CHART} --set image.tag=0.8.0"))
+def upgrade_chart_before_image(release):
+    """From the chart and the image of 0.9.0. The first upgrade keeps that image, which lacks ``founding_wait_ms``."""
+    _install_earlier_chart(release, "0.9.0", f"helm install zookeeper {CHART} --wait")
+    with release.make_workload() as workload, release.holding_lock(workload) as verify:
+        for tag in ("0.9.0", "latest"):
+            release.follow_manual("image.tag", tag=tag)
+            verify(f"upgrade from 0.9.0 to the present chart, with the image {tag}")
+            for pod in release.read_pods():
+                name, (container,) = pod["metadata"]["name"], pod["status"]["containerStatuses"]
+                require(container["ready"] and not container["restartCount"], f"a server has failed: {container}")
+                settings = release.run(f"kubectl exec {name} -- cat /data/zoo.cfg")
+                require(("founding_wait_ms=600000" in settings) == (tag == "latest"), f"{name} has {settings}")
+
+
+def _install_earlier_chart(release, version, script):
+    (release.cwd / "earlier").mkdir()
+    run("git", "archive", "--output", release.cwd / "earlier.tar", COMMITS[version], CHART, cwd=ROOT)
+    release.run("tar --extract --file=earlier.tar --directory=earlier")
+    release.run(script.replace(CHART, f"earlier/{CHART} --set image.tag={version}"))
 
 
 def _upgrade_first_chart(release, verify, status):

@@ -4,6 +4,7 @@ import json
 import re
 
 from tests.compatibility.interop.containers import images
+from tests.compatibility.interop.containers.chart_volumes import LOST_PODS, make_survivor_workload
 from tests.compatibility.interop.containers.commands import require, start_daemon, wait_for
 from tests.compatibility.interop.containers.manifests import create_restore_job, read_script
 from tests.compatibility.interop.containers.release import CHART, read_children
@@ -18,6 +19,24 @@ COMPANY_VALUES = {
     "networkPolicy": {"enabled": True, "clients": []},
 }
 """Values that a company's policies may demand. The user id is of the kind that OpenShift assigns."""
+
+_CONTAINER = {
+    "image": f"{images.SERVER}:latest",
+    "imagePullPolicy": "Never",
+    "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    "volumeMounts": [{"name": "notes", "mountPath": "/notes"}],
+}
+EXTRA_VALUES = {
+    "extraEnv": [{"name": "NOTE", "value": "/notes/note"}],
+    "extraVolumes": [{"name": "notes", "emptyDir": {}}],
+    "extraVolumeMounts": _CONTAINER["volumeMounts"],
+    "initContainers": [_CONTAINER | {"name": "writer", "command": ["sh", "-c", "echo '{{ init }}' >/notes/note"]}],
+    "sidecars": [
+        _CONTAINER
+        | {"name": "appender", "command": ["sh", "-c", "trap exit TERM; echo side >>/notes/note; sleep 1d & wait"]}
+    ],
+}
+"""An init container and a sidecar write a file that the server's container finds through a variable."""
 
 
 def read_names(workload):
@@ -41,8 +60,8 @@ class Backup:
     def restore(self, servers, port=2181, **options):
         """Restore the local copy, and require every server to have the backup's znodes and no later ones."""
         release = self._release
-        release.follow_manual("helm uninstall", backup=self.name)
-        release.follow_manual("waitForRestore", backup=self.name)
+        release.follow_manual("delete statefulset", backup=self.name)
+        release.follow_manual("waitForRestore=true", backup=self.name)
         for pod, address in release.read_addresses(servers, port).items():
             restored = read_names(release.make_workload(addresses={pod: address}, **options))
             require(self._included <= restored, f"{pod} lacks znodes of the backup")
@@ -53,9 +72,8 @@ class Backup:
 
     def require_repetition_refused(self):
         """Run the last commands of the restore again, from the copy into the pod on."""
-        script = read_script("waitForRestore")
-        copy, restore = script[script.index("kubectl cp") :].splitlines()[:2]
-        output = self._release.run(f"backup={self.name}\n{copy}\n! {restore} 2>&1")
+        script = read_script("waitForRestore=true")
+        output = self._release.run(f"backup={self.name}\n! ({script[script.index('kubectl cp') :]}) 2>&1")
         require("is not empty" in output, f"a repeated restore failed for another reason: {output}")
 
 
@@ -102,6 +120,7 @@ def restore_from_bucket(release):
     release.run("helm get values zookeeper --output=yaml >saved-values.yaml")
     release.uninstall()
     release.run("kubectl delete pvc --all")
+    require(backup.name in release.follow_manual("rclone lsf").split(), "the bucket does not list the backup")
     release.follow_manual("rclone copy", backup=backup.name)
     backup.restore(3)
     with release.make_workload() as workload, release.holding_lock(workload) as verify:
@@ -109,6 +128,34 @@ def restore_from_bucket(release):
         verify("a repeated restore command is refused")
         release.follow_manual("data-$pod", pod="zookeeper-0")
         verify("replace the first pod's volume with waitForRestore still set")
+
+
+def restore_beside_go_client(release):
+    """With every addition to the pods: a restore beside a client that resolves names once, and two lost volumes."""
+    (release.cwd / "extra.json").write_text(json.dumps(EXTRA_VALUES))
+    release.run(f"helm install zookeeper {CHART} --wait --timeout=10m --values=extra.json")
+    addresses = release.read_addresses()
+    release.start_holder("go", images.HOLDERS, ["./holder", ",".join(f"{pod}:2181" for pod in addresses), "/go"])
+
+    def is_connected_again():
+        """The client logs one line for each failed attempt, and one when a server has accepted its session."""
+        lines = re.findall("authenticated: |authentication failed|failed to connect", release.run("kubectl logs go"))
+        return len(lines) > 1 and lines[-1] == "authenticated: "
+
+    with release.make_workload() as workload:
+        wait_for("the Go client's lock", lambda: read_children(workload, "/go"))
+        backup = Backup(release, workload)
+    backup.copy_from_volume()
+    backup.restore(3)
+    require(release.read_addresses() == addresses, "the restore has changed the address of a Service")
+    wait_for("the Go client to connect again", is_connected_again)
+    release.report("the Services have kept their addresses, and the Go client has connected again without a restart")
+    note = release.run("kubectl exec zookeeper-0 -- sh -c 'cat $NOTE'")
+    require(note == "{{ init }}\nside", f"the additions to the pod have written {note!r}")
+    with make_survivor_workload(release) as workload:
+        workload.wait_for_writes()
+        release.follow_manual("founding_wait_ms=-1", first=LOST_PODS[0], second=LOST_PODS[1])
+        workload.verify(f"{release.namespace}: replace two lost volumes with waitForRestore still set")
 
 
 def _start_s3_server(release):

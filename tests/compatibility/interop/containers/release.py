@@ -102,6 +102,10 @@ class Release:
     def make_workload(self, count=3, port=2181, addresses=None, **options):
         return Workload(addresses or self.read_addresses(count, port), interval_s=WRITE_INTERVAL_S, **options)
 
+    def start_holder(self, pod, image, command, secret=None):
+        """Start a pod that is never restarted, and that has the Secret ``secret`` at ``/secret``."""
+        self.run(f"echo {shlex.quote(json.dumps(_describe_holder(pod, image, command, secret)))} | kubectl create -f -")
+
     @contextmanager
     def holding_lock(self, workload, *options, secret=None):
         """Hold a lock with ``trioquorum lock`` in a pod, which has the Secret ``secret`` at ``/secret``.
@@ -111,7 +115,7 @@ class Release:
         hosts = ",".join(f"{pod}:{port}" for pod, (_, port) in workload.addresses.items())
         command = ["trioquorum", "lock", "/lock", "--ensemble", hosts, *options, "--", "sleep", "infinity"]
         pod = f"{self.name}-holder"
-        self.run(f"echo {shlex.quote(json.dumps(_describe_holder(pod, command, secret)))} | kubectl create -f -")
+        self.start_holder(pod, images.SERVER, command, secret)
         holders = wait_for("the lock to be held", lambda: read_children(workload, "/lock"))
 
         def verify(step):
@@ -132,10 +136,10 @@ def read_children(workload, path):
     return None
 
 
-def _describe_holder(name, command, secret):
+def _describe_holder(name, image, command, secret):
     container = {
         "name": "holder",
-        "image": f"{images.SERVER}:latest",
+        "image": f"{image}:latest",
         "imagePullPolicy": "Never",
         "command": command,
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
