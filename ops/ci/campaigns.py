@@ -212,7 +212,7 @@ def bench(night: Night) -> Iterator[Step]:
 
 
 def setups(_night: Night) -> Iterator[Step]:
-    """Curator, kazoo, the C client and the Go client in the manual's set-ups, through two rolling restarts."""
+    """Curator, kazoo and the C, Go, Java and Rust clients in the manual's set-ups, through two rolling restarts."""
     yield Step("all", f"python -m {INTEROP}.setups", realtime=True)
 
 

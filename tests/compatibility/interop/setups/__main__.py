@@ -1,8 +1,10 @@
-"""Check that Curator, kazoo, the C client and the Go client work in each set-up of the manual. Needs root.
+"""Check that Curator, kazoo, and the Java, C, Go and Rust clients work in each set-up of the manual. Needs root.
 
 Each client keeps a lock and a watch through two rolling restarts. The stages "compose-clients" and "chart-clients" of
-the container campaign do the same for the remaining set-ups. A set-up that fails keeps its logs. Exits with 1 if one
-fails.
+the container campaign do the same for the remaining set-ups, without the Java and Rust clients. A set-up that fails
+keeps its logs. Exits with 1 if one fails.
+
+The run first installs the Java and Rust clients, and the Debian packages that their build needs.
 """
 
 import argparse
@@ -18,7 +20,12 @@ from pathlib import Path
 from tests.compatibility.interop.containers.commands import report
 from tests.compatibility.interop.namespaces.network import missing
 from tests.compatibility.interop.setups.on_machines import SETUPS, Site
-from tests.compatibility.interop.setups.programs import build_holders, install_c_library
+from tests.compatibility.interop.setups.programs import (
+    build_holders,
+    build_nightly_holders,
+    install_c_library,
+    install_nightly_clients,
+)
 
 CONCURRENT_SETUPS = 2
 
@@ -35,9 +42,11 @@ def main():
         parser.error(f"unknown set-up: {unknown[0]}")
     if reason := missing():
         parser.error(reason)
+    install_nightly_clients()
     names = options.setups or list(SETUPS)
     with tempfile.TemporaryDirectory() as directory, ThreadPoolExecutor(CONCURRENT_SETUPS) as pool:
-        passed = list(pool.map(partial(run_setup, build_holders(Path(directory))), names))
+        commands = build_holders(Path(directory)) | build_nightly_holders(Path(directory))
+        passed = list(pool.map(partial(run_setup, commands), names))
     failed = [name for name, has_passed in zip(names, passed, strict=True) if not has_passed]
     report(f"these set-ups failed: {', '.join(failed)}" if failed else "all set-ups passed")
     return 1 if failed else 0

@@ -1,4 +1,4 @@
-"""Runs Curator, kazoo, the C client and the Go client side by side, and checks that each keeps a lock and a watch.
+"""Runs other projects' clients side by side, and checks that each keeps a lock and a watch.
 
 A *holder* is a program for one of these clients. It gets its settings from environment variables, takes a lock at the
 path ``ZNODE``, and watches that znode's data. It then reads commands from standard input, and retries their calls after
@@ -20,6 +20,7 @@ from pathlib import Path
 
 from tests.compatibility.interop.containers.commands import report, require
 from tests.kit.launcher import WITHIN_S
+from tests.project.docs.pages import all_blocks
 
 SESSION_TIMEOUT_MS = 30_000
 ROLLING_RESTARTS = 2
@@ -54,28 +55,40 @@ class Route:
         variables = {"HOSTS": self.hosts, "TIMEOUT_MS": SESSION_TIMEOUT_MS}
         properties = {"org.slf4j.simpleLogger.showDateTime": "true"}
         if self.authority:
+            properties |= _read_java_properties("tls.md")
             variables["AUTHORITY"] = properties["zookeeper.ssl.trustStore.location"] = self.authority
-            properties["zookeeper.ssl.trustStore.type"] = "PEM"  # Java cannot infer it from the name ca.crt.
-            properties["zookeeper.client.secure"] = "true"
-            properties["zookeeper.clientCnxnSocket"] = "org.apache.zookeeper.ClientCnxnSocketNetty"
+            if self.authority.suffix != ".pem":
+                properties["zookeeper.ssl.trustStore.type"] = "PEM"  # Java cannot infer it from the name ca.crt.
         if self.certificate:
             variables["CERTIFICATE"] = properties["zookeeper.ssl.keyStore.location"] = self.certificate
-        module = None
+        jaas = None
         if self.password:
             user, password = self.password
             (directory / "password").write_text(password)
             variables |= {"MECHANISM": "DIGEST-MD5", "SASL_USER": user, "PASSWORD_FILE": directory / "password"}
             escaped = re.sub(r'["\\]', r"\\\g<0>", password)
-            module = f'org.apache.zookeeper.server.auth.DigestLoginModule required username={user} password="{escaped}"'
+            jaas = _read_block("passwords.md", "DigestLoginModule")
+            jaas = jaas.replace("billing", user).replace("change-this-too", escaped)
+            properties |= _read_java_properties("passwords.md")
         if self.keytab:
             variables |= {"MECHANISM": "GSSAPI", "KRB5_CLIENT_KTNAME": self.keytab, "KRB5CCNAME": "MEMORY:"}
             options = f'useKeyTab=true keyTab="{self.keytab}" principal={self.keytab.stem}'
-            module = f"com.sun.security.auth.module.Krb5LoginModule required {options}"
-        if module:
-            (directory / "jaas.conf").write_text(f"Client {{ {module}; }};")
+            jaas = f"Client {{ com.sun.security.auth.module.Krb5LoginModule required {options}; }};"
+        if jaas:
+            (directory / "jaas.conf").write_text(jaas)
             properties["java.security.auth.login.config"] = directory / "jaas.conf"
         variables["JDK_JAVA_OPTIONS"] = " ".join(f'"-D{key}={value}"' for key, value in properties.items())
         return {name: str(value) for name, value in variables.items()}
+
+
+def _read_block(page, part):
+    (text,) = (text for _, text in all_blocks(f"ops/docs/{page}") if part in text)
+    return text
+
+
+def _read_java_properties(page):
+    """Return the system properties that a page of the manual gives to Java clients."""
+    return dict(re.findall(r"-D(\S+?)=(\S+)", _read_block(page, "-Dzookeeper.")))
 
 
 class Holder:

@@ -16,6 +16,7 @@ from tests.project.docs.realm import KRB5_CONF, start_realm
 CLIENT_MACHINE = 9
 BILLING = ("billing", "change-this-too")
 """A user of passwords.md."""
+HOSTS_FILE = "127.0.0.1 localhost\n" + "".join(f"10.0.0.{number} server{number}.example.org\n" for number in (1, 2, 3))
 
 
 def list_hosts(port, host="10.0.0.{}"):
@@ -32,6 +33,7 @@ class Site:
         self.directory = directory
         self.reader = Reader(stack)
         self.client_machine = self.reader.boot(CLIENT_MACHINE)
+        self.client_machine.write("/etc/hosts", HOSTS_FILE)  # Java then expects these names in the certificates.
         self.holders = stack.enter_context(closing(HolderGroup(name, commands, directory)))
 
     def connect(self, route, variables=None):
@@ -140,12 +142,11 @@ def kerberos(site):
     reader, host = site.reader, "server{}.example.org"
     reader.prepare_servers()
     first = reader.servers[0]
-    names = "".join(f"{machine.address} {host.format(machine.id)}\n" for machine in reader.servers)
     principals = {f"server{number}": f"zookeeper/{host.format(number)}" for number in reader.server_ids}
     start_realm(first, principals | {"billing": "billing"})
     for machine in reader.machines.values():
         machine.write("/etc/krb5.conf", KRB5_CONF)
-        machine.write("/etc/hosts", f"127.0.0.1 localhost\n{names}")
+        machine.write("/etc/hosts", HOSTS_FILE)
     for machine in reader.servers:
         machine.run(f"cp {site.fetch(f'server{machine.id}.keytab')} /etc/trioquorum/server.keytab")
     reader.certified_name = f"DNS:{host.format('$ID')}"
