@@ -6,6 +6,7 @@ without a login, under hard quotas that the result nearly fills, and with a requ
 """
 
 import json
+import re
 from collections import Counter
 from contextlib import contextmanager
 from itertools import combinations
@@ -195,5 +196,6 @@ def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
             assert not case.run(scene, tree)[0]
         with counting_writes(1, RequestFailed(Code.CONNECTIONLOSS)):  # The second run also loses its first reply.
             succeeded, output = case.run(scene, tree)
-        assert succeeded, (number, output)
+        # Without a login, the second run cannot verify the private znodes that the first one has finished.
+        assert succeeded or re.search("not verified|may keep another ACL", str(output)), (number, output)
         assert scene.state(tree.top) == expected, (number, output)

@@ -13,6 +13,7 @@ from tests.client.servers import place
 from tests.kit import command_line
 from tests.kit.samples import sample
 from trioquorum.bulk.export_format import parse_acl_entry
+from trioquorum.bulk.preflight import NO_VERSION
 from trioquorum.bulk.undo import acl_entries
 from trioquorum.cli import recursive_acl
 from trioquorum.client import Client, blocking
@@ -79,7 +80,7 @@ def at_write(number, *, before=None, error=None):
     set_acl, numbers, reached = Client.set_acl, count(1), []
 
     async def intercepted(client, path, acl, version=-1):
-        is_due = version == -1 and next(numbers) == number  # The probes name a version.
+        is_due = version != NO_VERSION and next(numbers) == number  # Probes do not count.
         if is_due:
             reached.append(path)
             if before:
@@ -121,6 +122,80 @@ def test_dry_run_lists_what_the_run_then_changes(new_subtree, acl):
     assert tree.differing(acl) == []
 
 
+def test_list_with_commas_is_shown_and_stored_as_its_entries(new_subtree):
+    tree, acl = new_subtree(), [ANN, "world:anyone:ra"]
+    code, output, _ = command_line.run("acl", "-n", tree.top, ",".join(acl), "-E", tree.hosts)
+    assert (code, tree.differing(OPEN)) == (0, [])
+    assert output.splitlines()[:2] == [f"entry to set: {ANN[:-5]}rwcda", "entry to set: world:anyone:ra"]
+    assert (tree.change([",".join(acl)])[0], tree.differing(acl)) == (0, [])
+
+
+def test_reader_is_added_and_removed_without_changing_other_entries(new_subtree, as_bob):
+    tree, reader = new_subtree(), "ip:10.0.0.0/8:r"
+    tree.owner.set_acl(f"{tree.top}/a", parse([ANN, BOB]))
+    for option, extra in (("--add", [reader]), ("--remove", [])):
+        for number in (8, 0):
+            result = tree.change([], option, reader, *as_bob)
+            assert result[:2] == (0, f"changed the ACL of {number} znodes at {tree.top}\n")
+        assert (tree.differing([*OPEN, *extra]), "/a" in tree.differing([ANN, BOB, *extra])) == (["/a"], False)
+    result = command_line.run("acl", tree.top, "--remove", "world:anyone:wd", "--add", reader, "-E", tree.hosts)
+    assert result[:2] == (0, f"world:anyone:rca\n{reader}\n")
+
+
+@pytest.mark.parametrize("options", [[], ["--recursive"]])
+def test_edit_keeps_a_concurrent_change(new_subtree, options):
+    tree, path = new_subtree(), "/empty"
+    with at_write(1, before=lambda: tree.owner.set_acl(tree.top + path, parse([*OPEN, BOB]))):
+        assert command_line.run("acl", *options, tree.top + path, "--add", ANN, "-E", tree.hosts)[0] == 0
+    assert tree.differing([*OPEN, BOB, ANN], path) == []
+
+
+def test_edit_reports_a_znode_that_is_recreated_just_before_its_write(new_subtree):
+    tree = new_subtree()
+
+    def recreate():
+        tree.owner.delete(f"{tree.top}/empty")
+        tree.owner.create(f"{tree.top}/empty")
+
+    with at_write(1, before=recreate):
+        code, _, message = command_line.run("acl", f"{tree.top}/empty", "--add", ANN, "-E", tree.hosts)
+    assert (code, "created again" in message) == (7, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "warns"),
+    [
+        (["TOP", "world:anyone:r"], True),
+        (["TOP", "--remove", "world:anyone:c"], True),
+        (["-n", "TOP", "world:anyone:r"], True),
+        (["-r", "TOP", "world:anyone:rwa"], True),
+        (["TOP", "world:anyone:rc"], False),
+        (["TOP", "--add", ANN], False),
+        (["-r", "TOP", ANN, "world:anyone:ra"], False),
+    ],
+)
+def test_losing_the_right_to_create_an_expiring_znode_is_a_warning(new_subtree, place, request, words, warns):
+    tree = new_subtree()
+    tree.owner.create(f"{tree.top}/lock", container=True)
+    tree.owner.create(f"{tree.top}/lease", ttl_ms=600_000)
+    code, _, message = command_line.run("acl", *(it.replace("TOP", tree.top) for it in words), "-E", tree.hosts)
+    assert (code, f"{tree.top}/lock" in message, f"{tree.top}/lease" in message) == (0, warns, warns)
+    hides_types = request.node.callspec.params["place"] == "java"
+    assert (f"{tree.top}/empty" in message, "ephemeral" in message) == (warns and hides_types, False)
+
+
+def test_lock_with_a_permanent_child_survives_a_restricted_parent(new_subtree):
+    tree = new_subtree()
+    lock = f"{tree.top}/beat"
+    with blocking.Lock(tree.owner, lock):
+        assert command_line.run("create", "--parents", f"{lock}/keep", "-E", tree.hosts)[0] == 0
+        assert command_line.run("acl", "-r", lock, ANN, "-E", tree.hosts)[0] == 0
+        assert command_line.run("acl", tree.top, "world:anyone:r", "-E", tree.hosts)[0] == 0
+    assert tree.owner.get_children(lock) == ["keep"]
+    with blocking.Lock(tree.owner, lock):
+        assert len(tree.owner.get_children(lock)) == 2
+
+
 def test_finished_subtree_needs_no_write(new_subtree):
     tree = new_subtree()
     assert tree.change(ACLS["keeps access"])[0] == 0
@@ -139,7 +214,9 @@ def test_repeating_finishes_an_interrupted_run(new_subtree, effect):
         assert code != 0
         assert "the same command does the rest" in message
         if tree.differing(acl):
-            assert tree.change(acl)[0] == 0
+            code, output, _ = tree.change(acl)
+            assert code == (6 if "skipping" in output else 0)  # The new ACL may hide the finished znodes.
+            assert code == 0 or effect != "keeps access"
         assert tree.differing(acl) == []
 
 
@@ -153,8 +230,9 @@ def test_resumed_run_says_that_it_cannot_verify_hidden_znodes(new_subtree):
     tree = new_subtree()
     with at_write(4, error=RequestFailed(Code.SESSIONEXPIRED)):
         tree.change([ANN])
-    code, _, message = tree.change([ANN])
-    assert (code, "not verified: " in message) == (0, True)
+    code, output, message = tree.change([ANN])
+    assert (code, "may keep another ACL" in message, tree.differing([ANN])) == (6, True, [])
+    assert f"skipping {tree.top}/a/deep/leaf: you may not read it" in output
 
 
 def test_another_acl_does_not_resume_an_interrupted_run(new_subtree):
@@ -264,7 +342,17 @@ def test_root_includes_everything_but_the_servers_znodes(place):
     [
         (["-r", "TOP"], 2, "specify the new ACL"),
         (["-r", "TOP", ANN, "--version", "0"], 2, "single znode"),
-        (["-n", "TOP", ANN], 2, "needs --recursive"),
+        (["-n", "TOP"], 2, "specify the new ACL"),
+        (["-r", "TOP", ANN, "--add", BOB], 2, "either a new ACL"),
+        (["-r", "TOP", "--add", "auth::r"], 2, "cannot use the scheme auth"),
+        (["-r", "TOP", "--add", "ip:nowhere:r"], 1, "reject the ACL"),
+        (["-r", "TOP", "--remove", "digest:ann:x:r"], 2, "password hash"),
+        (["-r", "TOP", "--remove", "world:anyone:"], 2, "no permissions"),
+        (["-r", "TOP", "--remove", "world:anyone:rwcda"], 1, "would be empty"),
+        (["TOP", "--remove", "world:anyone:rwcda"], 1, "would be empty"),
+        (["TOP", "--add", ANN, "--version", "0"], 2, "single znode"),
+        (["TOP/missing", "--add", ANN], 5, "no znode"),
+        (["-r", "TOP", "auth:billing:cdrwa"], 2, "names another user"),
         (["-r", "TOP", "digest:ann:secret:r"], 2, "password hash"),
         (["-r", "TOP", "ip:nowhere:r"], 1, "reject the ACL"),
         (["-r", "TOP", "auth::cdrwa"], 1, "reject the ACL"),

@@ -4,7 +4,11 @@ import json
 
 import pytest
 
+from tests.bulk.typed_acls import LISTS, MISTAKES
+from trioquorum.bulk.acl_syntax import parse_typed_acl
+from trioquorum.bulk.export_format import decode_export
 from trioquorum.tree.acl import digest_id
+from trioquorum.wire.records import Acl
 
 pytestmark = pytest.mark.realtime
 
@@ -32,3 +36,40 @@ def test_prompt_does_not_strip_the_quotes_of_json(scene, typed, stored):
     path = scene.new_path()
     assert scene.run("prompt", input=f"create {path} {typed}\n").exit_code == (0 if stored else 2)
     assert scene.run("get", path).stdout == (stored or "")
+
+
+def test_list_of_acl_entries_is_split_only_between_entries():
+    for text, entries in LISTS.items():
+        assert parse_typed_acl([text]) == [Acl(*entry) for entry in entries], text
+
+
+@pytest.mark.parametrize("text", MISTAKES)
+def test_mistyped_acl_changes_nothing(scene, text):
+    path = scene.new_path()
+    scene.run("create", path)
+    before = scene.state(path)
+    result = scene.run("acl", path, text)
+    assert (result.exit_code, scene.state(path), "secret" in result.stderr) == (2, before, False)
+
+
+def test_prompt_accepts_a_list_of_acl_entries(scene):
+    path = scene.new_path()
+    lines = f"login digest ann:secret\ncreate {path}\nacl {path} auth:ann:secret:cdrwa,world:anyone:r\n"
+    printed = scene.run("prompt", input=lines).stdout.split()
+    assert printed == [path, f"digest:{digest_id(b'ann:secret')}:rwcda", "world:anyone:r"]
+
+
+def test_import_keeps_an_id_that_looks_like_a_list():
+    znodes = [{"path": "", "acl": ["sasl:a:cdrwa,world:anyone:r", "sasl::w"]}]
+    file = json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": znodes})
+    assert decode_export(file.encode())[1]["/a"].acl == [Acl(1, "sasl", "a:cdrwa,world:anyone"), Acl(2, "sasl", "")]
+
+
+def test_page_does_not_copy_a_hidden_hash_to_a_subtree(scene):
+    path = scene.new_path()
+    scene.run("create", "-p", f"{path}/child")
+    scene.run("acl", path, f"digest:{digest_id(b'ann:secret')}:cdrwa,world:anyone:r")
+    before = scene.state(path)
+    shown = [{"perms": 31, "scheme": "digest", "id": "ann:x"}, {"perms": 1, "scheme": "world", "id": "anyone"}]
+    reply = scene.act({"do": "acl", "path": path, "acl": shown, "go": True})
+    assert ("password hash" in reply["error"], scene.state(path)) == (True, before)

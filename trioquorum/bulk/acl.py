@@ -1,31 +1,25 @@
-"""Gives a znode and all its descendants the same ACL: the plan, and its execution beside other clients.
+"""Changes the ACLs of a znode and all its descendants: the plan, and its execution beside other clients.
 
-``acl --recursive`` and the web page share the plan. The new ACL may lock the caller out, and listing a znode's children
-needs permission on that znode. So the deepest znodes are changed first, and a repeated run can reach all that is left.
+An ``AclChange`` either replaces every ACL, or adds and removes permissions in each one. ``acl`` and the web page share
+the plan. The new ACL may lock the caller out, and listing a znode's children needs permission on that znode. So the
+deepest znodes are changed first, and a repeated run can reach all that is left. That run may be unable to read the
+finished znodes. They look like znodes that it never had access to, so it reports all of them as unverified.
 
-A repeated run may be unable to read the finished znodes, which then look like those that it never had access to. To
-tell them apart, the top keeps its old ACL plus a *mark* until the last step. The mark grants nothing. It records that
-an earlier run for the same ACL was allowed to change every znode, so a plan that skips one writes no mark. Without the
-mark, a hidden znode counts as a failure. The mark does not name a user, and does not expire: a repeated run takes every
-hidden znode for finished, even one that was created or restricted between the runs.
+A multi cannot contain a setACL, so ``apply_acl`` pipelines them instead. A replacement names no version, because every
+znode is to get the ACL, whatever happened to it since the plan was made. Any ACL that keeps old entries is based on a
+read just before the write, and names its version. The plan may be minutes old, and its ACL could reopen a znode that
+was restricted since. A deleted znode needs no ACL.
 
-A multi cannot contain a setACL, so ``apply_acl`` pipelines them instead. They name no version, because every znode is
-to get the ACL, whatever happened to it since the plan was made. A deleted znode needs none. The reply to a parent's
-setACL shows whether children were created meanwhile, and those are changed too. So that it can still list them, the
-caller gives a parent the new ACL in two steps: the first keeps the old READ and ADMIN permissions. An ACL that keeps
-old permissions is based on a read just before the write, because the plan may be minutes old, and its ACL could reopen
-a znode that was restricted or recreated since.
-
+The reply to a parent's setACL shows whether children were created meanwhile, and those are changed too. So that it can
+still list them, the caller gives a parent the new ACL in two steps: the first keeps the old READ and ADMIN permissions.
 A znode that is created after its parent has the new ACL keeps the ACL that its creator chose, as it does after the run.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
-from ipaddress import IPv4Network
 from itertools import groupby
 from typing import Final, TypeVar
-from zlib import crc32
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
@@ -51,102 +45,134 @@ from trioquorum.client.walk import IN_FLIGHT_MAX, call_for_each, join
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Acl, Perm, Stat
 
-_MARK_ADDRESSES: Final = IPv4Network("240.0.0.0/4")
-"""A mark is an entry without permissions for one of these reserved addresses. Every server accepts the scheme ip."""
+CONFLICTS_MAX: Final = 20
+"""Attempts to edit an ACL that other clients keep changing."""
 
-_INSPECT: Final = Perm.READ | Perm.ADMIN
+_INSPECT: Final = int(Perm.READ | Perm.ADMIN)
 
 _UNREADABLE: Final = "you may not read it, so its ACL and its descendants are unknown"
 _NO_ADMIN: Final = "changing its ACL needs the ADMIN permission"
 _MAY_DIFFER: Final = f"you cannot verify that it has this ACL, and {_NO_ADMIN}"
 _HIDDEN_CHILDREN: Final = "it has the new ACL, which hides the children that were created meanwhile"
+_EMPTY: Final = "its ACL would be empty; grant a permission with --add in the same command"
+_REJECTED: Final = "the servers reject the edited ACL, perhaps for a scheme that is no longer enabled; replace the ACL"
+_CONTENDED: Final = "other clients keep changing its ACL; try again"
+_RECREATED: Final = "it was deleted and created again meanwhile, and has got the edited ACL of the deleted znode"
+_EDIT_REFUSALS: Final = {Code.NOAUTH: _NO_ADMIN, Code.INVALIDACL: _REJECTED, Code.BADVERSION: _CONTENDED}
 
 T = TypeVar("T")
 
 
-class AclPlan(Plan, frozen=True, kw_only=True):
-    """A plan that sets ``acl``. ``found`` and ``unreadable`` are the znodes that existed when it was made."""
+class AclChange(msgspec.Struct, frozen=True, kw_only=True):
+    """Takes the permissions in ``remove`` from their identities, and then grants those in ``add``.
 
-    acl: list[Acl]
+    With ``replaces``, it first takes every permission from every identity, so the result is ``add``.
+    """
+
+    add: Sequence[Acl] = ()
+    remove: Sequence[Acl] = ()
+    replaces: bool = False
+
+    def apply(self, acl: Sequence[Acl], keep: int = 0) -> list[Acl]:
+        """Return ``acl`` after this change. The permissions ``keep`` are not taken from any identity."""
+        if self.replaces:
+            return [*self.add, *(Acl(each.perms & keep, each.scheme, each.id) for each in acl if each.perms & keep)]
+        result = []
+        for entry in acl:
+            if not (taken := entry.perms & _granted(self.remove, entry) & ~keep):
+                result.append(entry)
+            elif entry.perms != taken:
+                result.append(Acl(entry.perms & ~taken, entry.scheme, entry.id))
+        return result + [entry for entry in self.add if entry.perms & ~_granted(result, entry)]
+
+    def is_done(self, acl: Sequence[Acl]) -> bool:
+        """Return whether a znode certainly needs no write, if getACL shows ``acl`` for it."""
+        if is_masked(acl) and any(entry.perms & _granted(acl, entry) for entry in mask_hashes(self.remove)):
+            return False
+        return acl_entries(self.apply(acl)) == acl_entries(acl)
+
+    def find_obstacle(self, acl: Sequence[Acl]) -> tuple[str, Code] | None:
+        """Return the reason why this change must not be applied to ``acl``, as getACL shows it, and its error code."""
+        if not self.replaces and is_masked(acl):  # Writing it back would store the x that hides each hash.
+            return _NO_ADMIN, Code.NOAUTH
+        if not self.replaces and not any(entry.perms for entry in self.apply(acl)):
+            return _EMPTY, Code.INVALIDACL
+        return None
+
+
+def _granted(acl: Sequence[Acl], entry: Acl) -> int:
+    """Return the permissions that ``acl`` lists for the identity of ``entry``."""
+    perms = 0
+    for each in acl:
+        if each.id == entry.id and each.scheme == entry.scheme:
+            perms |= each.perms
+    return perms
+
+
+class AclPlan(Plan, frozen=True, kw_only=True):
+    """A plan that applies ``change``. ``found`` and ``unreadable`` are the znodes that existed when it was made.
+
+    Unless it is ``recursive``, it covers only its top znode.
+    """
+
+    change: AclChange
     found: Mapping[str, CurrentZnode]
     unreadable: set[str]
+    recursive: bool
 
 
-async def plan_acl(client: Client, caller: Caller, top: str, acl: list[Acl], *, on_read: OnRead) -> AclPlan:
-    """Return the plan that gives a znode and all its descendants, including ephemerals, the same ACL.
+async def plan_acl(
+    client: Client, caller: Caller, top: str, change: AclChange, *, on_read: OnRead, recursive: bool = True
+) -> AclPlan:
+    """Return the plan that changes the ACL of a znode, and of all its descendants, including ephemerals.
 
     Raises:
-        RequestFailed: NONODE, or the servers reject the ACL (``OperationRefused``).
+        RequestFailed: NONODE, or the servers reject the new entries (``OperationRefused``).
     """
-    require_user_path(client, top)
+    if recursive:
+        require_user_path(client, top)
     await client.sync()
-    await preflight.check_writes(client, [_step(top, acl)])
+    if change.add:
+        await preflight.check_writes(client, [_step(top, list(change.add))])
     unreadable: set[str] = set()
-    found = await read_subtree(client, top, unreadable, on_read=on_read, values=False)
+    if recursive:
+        found = await read_subtree(client, top, unreadable, on_read=on_read, values=False)
+    else:
+        acl, stat = await client.get_acl(top)
+        found = {top: CurrentZnode(path=top, data=None, acl=acl, stat=stat)}
     if top not in found and not unreadable:
         raise RequestFailed(Code.NONODE, client.chroot + top)
-    plan = AclPlan(steps=[], left={}, failed={}, acl=acl, found=found, unreadable=unreadable)
-    stored = acl_entries(caller.resolve_auth(acl))
+    plan = AclPlan(steps=[], left={}, change=change, found=found, unreadable=unreadable, recursive=recursive)
+    stored = replace(change, add=caller.resolve_auth(change.add))
     differing = await trio.to_thread.run_sync(
-        lambda: {path: node.acl for path, node in found.items() if acl_entries(node.acl) != stored}
+        lambda: {path: node.acl for path, node in found.items() if not stored.is_done(node.acl)}
     )
-    needs_admin = {top: found[top].acl} | differing if differing else {}
-    denied = await preflight.find_denied(client, caller, Perm.ADMIN, needs_admin)
-    await trio.to_thread.run_sync(_fill_plan, plan, caller, top, differing, denied)
+    denied = await preflight.find_denied(client, caller, Perm.ADMIN, differing)
+    await trio.to_thread.run_sync(_fill_plan, plan, stored, differing, denied)
     if plan.steps:
         await preflight.check_size(client, max(plan.steps, key=lambda step: len(step.path)))
     return plan
 
 
-def _fill_plan(plan: AclPlan, caller: Caller, top: str, differing: Mapping[str, list[Acl]], denied: set[str]) -> None:
-    """Add the steps for the ``differing`` znodes, deepest first, and skip those that the caller may not change."""
-    acl, mark = caller.resolve_auth(plan.acl), _mark(plan.acl, caller)
-    resumes = top in plan.found and mark in plan.found[top].acl
-    for path in [] if resumes else sorted(plan.unreadable):
-        plan.skip(path, _UNREADABLE, Code.NOAUTH)
+def _fill_plan(plan: AclPlan, stored: AclChange, differing: Mapping[str, list[Acl]], denied: set[str]) -> None:
+    """Add the steps for the ``differing`` znodes, deepest first, and record those that the caller cannot change."""
+    for path in sorted(plan.unreadable):
+        plan.mark_unverified(path, _UNREADABLE)
     for path, old in differing.items():
-        if path not in denied:
-            plan.steps.append(_step(path, plan.acl, plan.found[path]))
-        elif not _may_be_stored_as(acl, old):
+        if path in denied and stored.replaces and _may_be_stored_as(stored.add, old):
+            plan.mark_unverified(path, _MAY_DIFFER)
+        elif path in denied:
             plan.skip(path, _NO_ADMIN, Code.NOAUTH)
-        elif not resumes:
-            plan.skip(path, _MAY_DIFFER, Code.NOAUTH)
+        elif obstacle := stored.find_obstacle(old):
+            plan.skip(path, *obstacle)
+        else:
+            plan.steps.append(_step(path, plan.change.apply(old), plan.found[path]))
     plan.steps.reverse()
-    if resumes or top in denied or not any(step.path != top for step in plan.steps):
-        return
-    node = plan.found[top]
-    marked = [entry for entry in node.acl if not _is_mark(entry)]  # An older mark is about another ACL.
-    if not plan.failed and not caller.can_verify(acl):
-        marked.append(mark)
-    if marked != node.acl:
-        if top in differing:
-            plan.steps.pop()
-        plan.steps.insert(0, replace(_step(top, marked, node), auxiliary=True))
-        last = _step(top, plan.acl, replace(node, acl=marked))
-        plan.steps.append(replace(last, aversion=last.aversion + 1, auxiliary=top not in differing))
 
 
 def _step(path: str, acl: list[Acl], node: CurrentZnode | None = None) -> Step:
     wanted = TargetZnode(path=path, data=None, acl=acl)
     return Step(do="acl", path=path, wanted=wanted, found=node, aversion=node.stat.aversion if node else 0)
-
-
-def _mark(acl: Sequence[Acl], caller: Caller) -> Acl:
-    """Return the mark of an unfinished change to ``acl``.
-
-    Its address is a checksum of that ACL and of whether the caller is authenticated. A run without the first run's
-    login must not resume it, because unfinished znodes may be hidden from that run.
-    """
-    is_authenticated = caller.grantee[0] == "auth"
-    checksum = crc32(ascii((sorted(acl_entries(acl), key=ascii), is_authenticated)).encode())
-    return Acl(0, "ip", str(_MARK_ADDRESSES[checksum % _MARK_ADDRESSES.num_addresses]))
-
-
-def _is_mark(entry: Acl) -> bool:
-    if entry.perms == 0 and entry.scheme == "ip":
-        with suppress(ValueError):
-            return IPv4Network(entry.id).subnet_of(_MARK_ADDRESSES)
-    return False
 
 
 def _may_be_stored_as(acl: Sequence[Acl], shown: Sequence[Acl]) -> bool:
@@ -166,23 +192,19 @@ async def apply_acl(client: Client, caller: Caller, plan: AclPlan, on_changed: C
         RequestFailed: the servers refuse writes (``StepFailed``), or no server responds.
     """
     await trio.lowlevel.checkpoint()  # A cancellation during planning must take effect before the first write.
-    writer, steps = _AclWriter(client, caller, plan, on_changed), plan.steps
-    if steps and steps[0].auxiliary and (marked := steps[0].wanted) is not None:
-        current = [entry for entry in await writer.read_acl(marked.path) if not _is_mark(entry)]
-        await writer.write(marked.path, [*current, *filter(_is_mark, marked.acl or ())])
-        steps = steps[1:]
-    for _, level in groupby(steps, key=lambda step: step.path.rstrip("/").count("/")):
+    writer = _AclWriter(client, caller, plan, on_changed)
+    for _, level in groupby(plan.steps, key=lambda step: step.path.rstrip("/").count("/")):
         await writer.change([step.found for step in level if step.found is not None])
 
 
 class _AclWriter:
-    """Sets the ACL of a plan on its znodes, and on those that were created below them after the plan was made."""
+    """Applies the change of a plan to its znodes, and to those that were created below them after it was made."""
 
     def __init__(self, client: Client, caller: Caller, plan: AclPlan, on_changed: Callable[[str], object]) -> None:
         self._client = client
         self._plan = plan
         self._on_changed = on_changed
-        self._may_lock_out = not caller.may(caller.resolve_auth(plan.acl), _INSPECT)
+        self._caller = caller
         self._recreated: dict[str, int] = {}
         """The czxid of each changed znode that had replaced the one in the plan."""
 
@@ -197,15 +219,14 @@ class _AclWriter:
 
         async def begin(path: str) -> None:
             node = nodes[path]
-            if self._may_lock_out and node.stat.cversion:
-                kept = [Acl(entry.perms & _INSPECT, entry.scheme, entry.id) for entry in await self.read_acl(path)]
-                if stat := await self.write(path, [*self._plan.acl, *kept]):
-                    unfinished.append(path)
-            else:
+            stat = await self._edit(path, _INSPECT) if self._needs_two_steps(node) else None
+            if stat:
+                unfinished.append(path)
+            else:  # The first step is optional: the servers reject it if an old entry's scheme is no longer enabled.
                 stat = await self._finish(path)
             if stat and stat.czxid != node.stat.czxid:
                 self._recreated[path] = stat.czxid
-            if stat and stat.num_children and stat.pzxid != node.stat.pzxid:
+            if stat and self._plan.recursive and stat.num_children and stat.pzxid != node.stat.pzxid:
                 grown.append(path)
 
         await call_for_each(begin, list(nodes))
@@ -214,23 +235,23 @@ class _AclWriter:
         await self.change([node for node in children if node is not None])
         await call_for_each(self._finish, unfinished)
 
+    def _needs_two_steps(self, node: CurrentZnode) -> bool:
+        """Return whether ``node`` may get children, which the change could hide from the caller."""
+        change = self._plan.change
+        if not (self._plan.recursive and node.stat.cversion):
+            return False
+        if not change.replaces and not any(entry.perms & _INSPECT for entry in change.remove):
+            return False
+        return not self._caller.may(self._caller.resolve_auth(change.apply(node.acl)), _INSPECT)
+
     async def _finish(self, path: str) -> Stat | None:
-        stat = await self.write(path, self._plan.acl)
+        stat = await (self._replace(path) if self._plan.change.replaces else self._edit(path))
         if path not in self._plan.failed:
             self._on_changed(path)
         return stat
 
-    async def read_acl(self, path: str) -> list[Acl]:
-        """Return a znode's current ACL. It is empty if the caller may not read it, and then a write is refused too."""
-        try:
-            return (await self._repeat(lambda: self._client.get_acl(path)))[0]
-        except RequestFailed as error:
-            if error.code is not Code.NOAUTH:
-                raise
-            return []
-
-    async def write(self, path: str, acl: list[Acl]) -> Stat | None:
-        """Set one ACL, and return the znode's stat. Return None if the caller has no permission, or has just lost it.
+    async def _replace(self, path: str) -> Stat | None:
+        """Replace one ACL, and return the znode's stat. Return None if the caller has no permission, or has lost it.
 
         Raises:
             RequestFailed: NONODE, or as for ``apply_acl``.
@@ -240,18 +261,60 @@ class _AclWriter:
         async def attempt() -> Stat:
             nonlocal attempts
             attempts += 1
-            return await self._client.set_acl(path, acl)
+            return await self._client.set_acl(path, self._plan.change.add)
 
         try:
             return await self._repeat(attempt)
         except RequestFailed as error:
-            if error.code in (Code.NONODE, Code.SESSIONEXPIRED) or classify(error) is FailureKind.UNKNOWN:
-                raise
-            if error.code is not Code.NOAUTH:
-                raise StepFailed(error.code, path) from None
+            _raise_unless(error, path, Code.NOAUTH)
         # The plan has verified the permission, so an attempt whose reply was lost has removed it.
-        if attempts == 1 or path not in self._plan.found or acl is not self._plan.acl:
+        if attempts == 1 or path not in self._plan.found:
             self._plan.skip(path, _NO_ADMIN, Code.NOAUTH)
+        return None
+
+    async def _edit(self, path: str, keep: int = 0) -> Stat | None:
+        """Apply the change to a znode's current ACL, and return its stat, or None if that is refused or hidden.
+
+        With ``keep``, this is the first of two steps, and the second one reports any obstacle.
+
+        Raises:
+            RequestFailed: NONODE, or as for ``apply_acl``.
+        """
+        change, in_flight = self._plan.change, False
+        obstacle: tuple[str, Code] | None = None
+
+        async def attempt() -> Stat | None:
+            nonlocal in_flight, obstacle
+            acl, before = await self._client.get_acl(path)
+            if change.is_done(acl):
+                return before
+            if obstacle := change.find_obstacle(acl):
+                return None
+            if is_masked(acl):  # A first step must not store hidden hashes either.
+                raise RequestFailed(Code.NOAUTH)
+            in_flight = True
+            try:
+                stat = await self._client.set_acl(path, change.apply(acl, keep), before.aversion)
+            except RequestFailed as error:
+                in_flight = classify(error) is FailureKind.UNKNOWN
+                raise
+            if stat.czxid != before.czxid and not change.replaces:  # No request can name a czxid.
+                self._plan.skip(path, _RECREATED, Code.BADVERSION)
+            return stat
+
+        for _ in range(CONFLICTS_MAX):
+            try:
+                if stat := await self._repeat(attempt):
+                    return stat
+            except RequestFailed as error:
+                _raise_unless(error, path, *_EDIT_REFUSALS)
+                obstacle = _EDIT_REFUSALS[error.code], error.code
+                if error.code is Code.BADVERSION:
+                    continue
+            break
+        # A write whose reply was lost explains why the caller has no permission any more.
+        if obstacle and not keep and not (in_flight and obstacle[1] is Code.NOAUTH):
+            self._plan.skip(path, *obstacle)
         return None
 
     async def _list_children(self, path: str) -> list[str]:
@@ -277,7 +340,7 @@ class _AclWriter:
             return None
         if known is not None and stat.czxid in (known.stat.czxid, self._recreated.get(path)):
             return None
-        if acl_entries(acl) == acl_entries(self._plan.acl) and not stat.num_children:
+        if self._plan.change.is_done(acl) and not stat.num_children:
             return None
         # None of its children is known, so this pzxid must differ from the one in the reply to its setACL.
         return CurrentZnode(path=path, data=None, acl=acl, stat=replace(stat, pzxid=-1))
@@ -292,3 +355,11 @@ class _AclWriter:
                     raise
             await reconnect(self._client.sync)
         return await request()
+
+
+def _raise_unless(error: RequestFailed, path: str, *expected: Code) -> None:
+    """Raise the error of a request for ``path``, as ``StepFailed`` if the servers refuse it, unless it is expected."""
+    if error.code in (Code.NONODE, Code.SESSIONEXPIRED) or classify(error) is FailureKind.UNKNOWN:
+        raise error
+    if error.code not in expected:
+        raise StepFailed(error.code, path) from None

@@ -144,13 +144,9 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
     )  # A temporary ACL contains the final one.
 
     async def probe_acl(path: str) -> None:
-        try:
-            await root.set_acl(MISSING, by_path[path], NO_VERSION)
-        except RequestFailed as error:
-            if error.code is not Code.INVALIDACL:
-                raise
+        if not await _accepts_acl(client, by_path[path]):
             reason = f"the servers reject the ACL of {path}; check its ids, and that their schemes are enabled"
-            raise OperationRefused(error.code, path, reason) from None
+            raise OperationRefused(Code.INVALIDACL, path, reason)
 
     await call_for_each(probe_acl, list(by_path))
     try:
@@ -162,6 +158,25 @@ async def check_writes(client: Client, steps: Sequence[Step]) -> None:
             raise OperationRefused(error.code, with_ttl, reason) from None
         if error.code is not Code.NONODE:
             raise
+
+
+async def find_disabled_schemes(client: Client, nodes: Iterable[CurrentZnode]) -> set[str]:
+    """Return the schemes that the ACLs of ``nodes`` have, but that the servers no longer accept."""
+    await anyio.lowlevel.checkpoint()  # Let other tasks run between the passes over a large plan.
+    samples = {entry.scheme or "": entry for node in nodes for entry in node.acl}
+    optional = sorted(samples.keys() - {"world", "ip", "digest"})
+    return {scheme for scheme in optional if not await _accepts_acl(client, [samples[scheme]])}
+
+
+async def _accepts_acl(client: Client, acl: list[Acl]) -> bool:
+    """Return whether the servers consider ``acl`` valid. They validate an ACL before they look up its znode."""
+    try:
+        await Client(client.shared_session).set_acl(MISSING, acl, NO_VERSION)
+    except RequestFailed as error:
+        if error.code not in (Code.INVALIDACL, Code.NONODE):
+            raise
+        return error.code is Code.NONODE
+    return True
 
 
 async def check_permissions(

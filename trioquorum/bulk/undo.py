@@ -8,11 +8,13 @@
 - Ephemerals are never created or changed: they belong to sessions.
 - An ACL that would deny the rest of the work is applied last. Until then the znode has that ACL plus one entry for the
   caller, so its data is never readable by anyone else who could not read it originally.
+- A value and an ACL cannot change atomically. While both change, only clients that may read both values have access.
 - Deletions and shrinking values precede the writes that need their space, unless everything is one transaction.
 
 A plan is computed from the current tree: to resume, plan again. A znode that is not in its final state yet has the ACL
 entry ``UNFINISHED``, which tells a later run that the znode is its own work and not another client's data. If the
-caller will be unable to verify some finished znodes, because their ACLs hide them, the top keeps that entry to the end.
+caller will be unable to verify some finished znodes, because their ACLs hide them, one znode keeps that entry to the
+end. A later run that finds the entry does the rest instead of refusing, and reports the hidden znodes as unverified.
 
 Each write names the version that the plan saw, so a concurrent change fails its transaction. Versions restart when a
 znode is deleted and created again, so each czxid is checked just before the transaction. No request can check a czxid
@@ -55,6 +57,9 @@ SUFFIX_TRUSTED_MAX: Final = 100_000
 UNFINISHED: Final = Acl(0, "ip", "0.0.0.0/32")
 """The ACL entry that marks a znode as the work of an unfinished plan. It grants nothing."""
 
+VALUES_FIRST: Final = Acl(0, "ip", "0.0.0.1/32")
+"""Accompanies ``UNFINISHED`` if the plan writes each value before an ACL that hides hashes. 0.9.0's plans did not."""
+
 PLACEHOLDER: Final = "trioquorum-sequence-placeholder"
 
 CONFLICT_CODES: Final = frozenset((Code.BADVERSION, Code.NONODE, Code.NODEEXISTS, Code.NOTEMPTY))
@@ -62,6 +67,8 @@ CONFLICT_CODES: Final = frozenset((Code.BADVERSION, Code.NONODE, Code.NODEEXISTS
 
 _SEQUENCE_SUFFIX: Final = re.compile(r"\d{10}\Z", re.ASCII)
 _ANYONE: Final = ("world", "anyone")
+_UNREADABLE: Final = "you may not read it, so its state is unknown"
+_HASHES_HIDDEN: Final = "its ACL may differ: the password hashes are hidden from you"
 _HAS_EPHEMERAL: Final = "it has an ephemeral descendant"
 
 Kind = Literal["persistent", "container", "ttl", "ephemeral"]
@@ -70,7 +77,7 @@ Kind = Literal["persistent", "container", "ttl", "ephemeral"]
 class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     """The target state of a znode. ``sequence`` is its next sequence number; it and ``acl`` are None if unknown.
 
-    With ``keeps_acl`` the znode exists, and its ACL is to stay as it is.
+    With ``keeps_acl`` the znode exists, and its ACL is to stay as it is. ``czxid`` identifies a past znode.
     """
 
     path: str
@@ -80,6 +87,7 @@ class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     ttl_ms: int | None = None
     sequence: int | None = None
     keeps_acl: bool = False
+    czxid: int | None = None
 
 
 class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,10 +107,14 @@ class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
-    """The client that executes a plan: its known ``identities``, and the (scheme, id) that temporary ACLs grant to."""
+    """The client that executes a plan: its known ``identities``, and the (scheme, id) that temporary ACLs grant to.
+
+    Its servers reject new ACLs with one of the ``disabled_schemes``, although stored ACLs may still have them.
+    """
 
     identities: Collection[tuple[str, str]] = ()
     grantee: tuple[str, str] = _ANYONE
+    disabled_schemes: Collection[str | None] = ()
 
     def may(self, acl: Iterable[Acl], perms: int) -> bool:
         """Return whether ``acl`` certainly grants ``perms`` to this client."""
@@ -127,7 +139,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     def widen(self, acl: Iterable[Acl], perms: int) -> list[Acl]:
         """Return ``acl`` marked as unfinished, and such that this client has ``perms`` and may remove the mark."""
         perms |= Perm.ADMIN | (0 if self.grantee == _ANYONE else Perm.READ)
-        entries = [*acl, UNFINISHED]
+        entries = [*acl, UNFINISHED, VALUES_FIRST]
         return entries if self.may(entries, perms) else [*entries, Acl(int(perms), *self.grantee)]
 
 
@@ -180,12 +192,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The ``steps`` in their order. ``left`` maps each znode that stays as it is to the reason.
 
-    ``failed`` maps those of them that should have been restored to the error code that describes the obstacle.
+    ``failed`` maps those of them that should have been restored to the error code that describes the obstacle. The
+    ``unverified`` ones are hidden from the caller, and an interrupted run may have finished them. They are no reason to
+    refuse the plan, but they rule out a report of success.
     """
 
     steps: list[Step]
     left: dict[str, str]
     failed: dict[str, Code] = {}
+    unverified: set[str] = set()
 
     def transactions(self) -> list[list[Step]]:
         """Group the steps into atomic batches. A setACL is always alone, because a multi cannot contain one."""
@@ -204,6 +219,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Record that ``path`` should be restored, but cannot be."""
         self.left[path] = reason
         self.failed[path] = code
+
+    def mark_unverified(self, path: str, reason: str) -> None:
+        """Record that the caller cannot tell whether ``path`` is in its target state."""
+        self.left[path] = reason
+        self.unverified.add(path)
 
 
 def acl_entries(acl: Iterable[Acl]) -> frozenset[tuple[int, str | None, str | None]]:
@@ -329,7 +349,7 @@ def make_plan(
         (step.path, Perm.DELETE) for step in deletes
     ]:
         needs[_parent(path)] = needs.get(_parent(path), 0) | perm
-    top = next((path for path, node in restorable.items() if not node.keeps_acl), None)
+    top = next((path for path, node in restorable.items() if _can_mark(node, found.get(path), caller)), None)
     marks_top = marks_top or any(
         (path != top or path in needs or len(restorable) > 1)
         and _changes_acl(node, found.get(path))
@@ -351,6 +371,11 @@ def make_plan(
     plan.steps.extend(_ordered([step for step in writes if step.do != "acl"], deletes, under_quota=under_quota))
     plan.steps.extend(reversed(last))
     return plan
+
+
+def _can_mark(node: TargetZnode, there: CurrentZnode | None, caller: Caller) -> bool:
+    """Return whether a plan can mark a znode as unfinished without needing another permission."""
+    return there is None or _changes_acl(node, there) or (not node.keeps_acl and caller.may(there.acl, Perm.ADMIN))
 
 
 def _ordered(writes: list[Step], deletes: list[Step], *, under_quota: bool) -> list[Step]:
@@ -376,51 +401,108 @@ def _restorable(
     overwrite: bool,
 ) -> dict[str, TargetZnode]:
     """Return the wanted znodes that can be restored, or can at least get children. Record the others in ``plan``."""
-    restorable = {}
-    resumed: set[str] = set()  # at or below an unfinished znode, so an earlier run of this plan has checked them
-    sealed: set[str] = set()  # at or below an unreadable znode
+    unfinished = [found[path] for path, node in wanted.items() if _is_own_work(node, found.get(path))]
+    resumes, owes_values = bool(unfinished), any(VALUES_FIRST not in there.acl for there in unfinished)
+    restorable: dict[str, TargetZnode] = {}
+    sealed: set[str] = set()  # An unreadable znode is reported once, for its whole subtree.
     for path, node in wanted.items():
         there, parent = found.get(path), _parent(path)
-        own = there is not None and there.is_unfinished and UNFINISHED not in (node.acl or ())
-        if own or parent in resumed:
-            resumed.add(path)
-        if path in unreadable or parent in sealed:
+        if parent in sealed:
             sealed.add(path)
-            if path not in resumed and parent not in sealed:
-                plan.skip(path, "you may not read it, so its state is unknown", Code.NOAUTH)
-        elif node.kind == "ephemeral":
-            alive = there is not None and there.stat.ephemeral_owner
-            plan.left[path] = "it is ephemeral" if alive else "it was ephemeral, so it belonged to a session"
-            if there is not None and not alive:
-                plan.skip(path, "it was ephemeral, and now is not; delete it first", Code.NODEEXISTS)
-                continue
-        elif there is None and parent in wanted and parent != path and parent not in restorable:
-            plan.skip(path, "its parent cannot be restored", plan.failed.get(parent, Code.NONODE))
-        elif there is not None and there.stat.ephemeral_owner:
-            plan.skip(path, "it is ephemeral", Code.NODEEXISTS)
-        elif node.acl is None and not node.keeps_acl:
-            plan.skip(
-                path, "its ACL at that time is unknown, or has password hashes that are hidden from you", Code.NOAUTH
-            )
+            continue
+        if path in unreadable:
+            sealed.add(path)
+            verdict = _Verdict("unverified" if resumes else "skip", _UNREADABLE, Code.NOAUTH)
         elif there is None:
-            restorable[path] = node
+            has_parent = parent in restorable or parent not in wanted or parent == path
+            verdict = _judge_missing(node, None if has_parent else plan.failed.get(parent, Code.NONODE))
         else:
-            if (
-                node.acl is not None
-                and is_masked(there.acl)
-                and acl_entries(there.acl) == acl_entries(mask_hashes(node.acl))
-            ):
-                node = replace(node, acl=None, keeps_acl=True)
-                if path not in resumed:
-                    plan.skip(path, "its ACL may differ: the password hashes are hidden from you", Code.NOAUTH)
-            if there.kind is not None and (there.kind, there.ttl_ms) != (node.kind, node.ttl_ms):
-                plan.skip(path, "it exists with another type or TTL; delete it first", Code.NODEEXISTS)
-            elif not (overwrite or own) and (_changes_data(node, there) or _changes_acl(node, there)):
-                plan.skip(path, "it exists with other data or another ACL", Code.NODEEXISTS)
-            restorable[path] = node
-        if path in plan.failed and there is not None and path not in sealed and not there.stat.ephemeral_owner:
-            restorable[path] = replace(node, data=there.data, acl=None, keeps_acl=True)
+            verdict = _judge_existing(node, there, overwrite=overwrite, resumes=resumes, owes_values=owes_values)
+        match verdict.outcome:
+            case "restore":
+                restorable[path] = node
+            case "leave":
+                plan.left[path] = verdict.reason
+            case "unverified":
+                plan.mark_unverified(path, verdict.reason)
+                if there is not None:
+                    restorable[path] = replace(node, acl=None, keeps_acl=True)
+            case "skip":
+                plan.skip(path, verdict.reason, verdict.code)
+                if there is not None and not there.stat.ephemeral_owner:  # It keeps its state, but may get children.
+                    restorable[path] = replace(node, data=there.data, acl=None, keeps_acl=True, sequence=None)
     return restorable
+
+
+class _Verdict(msgspec.Struct, frozen=True):
+    """The decision about one wanted znode. To ``leave`` a znode is expected, whereas to ``skip`` one is a failure."""
+
+    outcome: Literal["restore", "leave", "unverified", "skip"]
+    reason: str = ""
+    code: Code = Code.OK
+
+
+_RESTORE: Final = _Verdict("restore")
+_UNKNOWN_ACL: Final = _Verdict(
+    "skip", "its ACL at that time is unknown, or has password hashes that are hidden from you", Code.NOAUTH
+)
+
+
+def _judge_missing(node: TargetZnode, parent_error: Code | None) -> _Verdict:
+    """Decide whether to create a znode. ``parent_error`` is the reason why its parent can get no children, if any."""
+    if node.kind == "ephemeral":  # A copy would never expire, and so would hold a lock forever.
+        return _Verdict("leave", "it was ephemeral, so it belonged to a session")
+    if parent_error is not None:
+        return _Verdict("skip", "its parent cannot be restored", parent_error)
+    if node.acl is None:  # Any guess could expose the value, or lock its owner out.
+        return _UNKNOWN_ACL
+    return _RESTORE
+
+
+def _judge_existing(
+    node: TargetZnode, there: CurrentZnode, *, overwrite: bool, resumes: bool, owes_values: bool
+) -> _Verdict:
+    """Decide whether to update a readable znode. The first rule that applies decides.
+
+    If the plan ``resumes`` a run that ``owes_values``, that run may have written a znode's ACL, but not yet its value.
+    """
+    if there.stat.ephemeral_owner:  # It belongs to a live session, which may hold a lock with it.
+        return _Verdict("leave" if node.kind == "ephemeral" else "skip", "it is ephemeral", Code.NODEEXISTS)
+    if node.kind == "ephemeral":  # The znode that has taken its place is another client's data.
+        return _Verdict("skip", "it was ephemeral, and now is not; delete it first", Code.NODEEXISTS)
+    if conflict := _find_type_conflict(node, there):  # No request changes a type, and it decides when the data expires.
+        return _Verdict("skip", f"{conflict}; delete it first", Code.NODEEXISTS)
+    if node.acl is None and not node.keeps_acl:  # The current ACL may expose the restored value.
+        return _UNKNOWN_ACL
+    hides_hashes = is_masked(there.acl) and acl_entries(there.acl) == acl_entries(mask_hashes(node.acl or ()))
+    differs = _changes_data(node, there) or (_changes_acl(node, there) and not hides_hashes)
+    if differs and not (overwrite or _is_own_work(node, there)):  # Replacing a client's data needs the user's consent.
+        return _Verdict("skip", "it exists with other data or another ACL", Code.NODEEXISTS)
+    if hides_hashes:  # They may be those of other passwords, whose holders must not get the value.
+        may_be_own = owes_values if differs else resumes
+        return _Verdict("unverified" if may_be_own else "skip", _HASHES_HIDDEN, Code.NOAUTH)
+    return _RESTORE
+
+
+def _find_type_conflict(node: TargetZnode, there: CurrentZnode) -> str:
+    """Describe why an existing znode does not have the wanted type, or return an empty string."""
+    if there.kind is not None:
+        if (there.kind, there.ttl_ms) == (node.kind, node.ttl_ms):
+            return ""
+        return f"it exists with another type or TTL: it is {_name_type(there)}, instead of {_name_type(node)}"
+    # A znode never changes its type. If it was created again, it is most likely persistent, unless a plan created it.
+    if node.czxid in (None, there.stat.czxid) or node.kind == "persistent" or _is_own_work(node, there):
+        return ""
+    return f"it was {_name_type(node)}, and its type now is unknown"
+
+
+def _name_type(node: TargetZnode | CurrentZnode) -> str:
+    return f"a znode with a TTL of {node.ttl_ms} ms" if node.kind == "ttl" else f"a {node.kind} znode"
+
+
+def _is_own_work(node: TargetZnode, there: CurrentZnode | None) -> bool:
+    """Return whether an interrupted plan has left ``there`` unfinished, unless that is the state to be restored."""
+    return there is not None and there.is_unfinished and UNFINISHED not in (node.acl or ())
 
 
 def _deletes(
@@ -430,7 +512,7 @@ def _deletes(
     steps: list[Step] = []
     kept: dict[str, str] = {}
     for path in sorted(path for path in unreadable if path not in wanted):
-        plan.skip(path, "you may not read it, so its state is unknown", Code.NOAUTH)
+        plan.skip(path, _UNREADABLE, Code.NOAUTH)
         kept[_parent(path)] = "it has an unreadable descendant"
     for path, there in reversed([*found.items()]):
         if path in wanted:
@@ -513,19 +595,43 @@ def _update_steps(
 ) -> tuple[list[Step], list[Step]]:
     """Return the steps that update a znode, and its final ACL step. Its children require the permissions ``needs``."""
     path, acl, steps = node.path, node.acl or [], []
+    early_acl = acl
     if _changes_data(node, there):
         steps.append(Step(do="set", path=path, wanted=node, found=there))
         needs |= Perm.WRITE
+        early_acl = _restrict_to_common_readers(acl, there.acl, caller)
     changes = _changes_acl(node, there)
-    if not changes and not (marked and caller.may(there.acl, Perm.ADMIN)):
+    if not changes and not marked:
         return steps, []
     final = Step(do="acl", path=path, wanted=node, found=there, aversion=there.stat.aversion, auxiliary=not changes)
     if not needs and (there.is_unfinished or not marked):
         return steps, [final]
-    if caller.may(acl, needs | Perm.READ) and not (marked or there.is_unfinished):
+    if early_acl == acl and caller.may(acl, needs) and caller.can_verify(acl) and not (marked or there.is_unfinished):
         return [final, *steps], []
-    temporary = replace(final, wanted=replace(node, acl=caller.widen(acl, needs)), auxiliary=True)
+    temporary = replace(final, wanted=replace(node, acl=caller.widen(early_acl, needs)), auxiliary=True)
     return [temporary, *steps], [replace(final, aversion=final.aversion + 1)]
+
+
+def _restrict_to_common_readers(acl: list[Acl], current: Sequence[Acl], caller: Caller) -> list[Acl]:
+    """Return ``acl`` such that only clients that may also read under the ACL ``current`` may read.
+
+    New readers get no ADMIN either, because they could grant themselves READ with it.
+    """
+    if Caller().may(current, Perm.READ):
+        return acl
+    readers = [entry for entry in current if entry.perms & Perm.READ]
+    reader_ids = {(entry.scheme, entry.id) for entry in readers}
+    admin_ids = {(entry.scheme, entry.id) for entry in current if entry.perms & Perm.ADMIN}
+    restricted = []
+    for entry in acl:
+        if (identity := (entry.scheme, entry.id)) in reader_ids:
+            restricted.append(entry)
+        elif perms := entry.perms & ~int(Perm.READ if identity in admin_ids else Perm.READ | Perm.ADMIN):
+            restricted.append(Acl(perms, *identity))
+    if Caller().may(acl, Perm.READ):  # A reader that loses access meanwhile would miss the watch event for the value.
+        kept = [entry for entry in readers if entry.scheme not in caller.disabled_schemes]
+        restricted += [Acl(Perm.READ, entry.scheme, entry.id) for entry in kept]
+    return restricted
 
 
 def mask_hashes(acl: Iterable[Acl]) -> list[Acl]:

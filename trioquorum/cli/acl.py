@@ -1,15 +1,32 @@
 """The command ``acl``, which shows or changes the ACL of a znode, or changes those of a subtree."""
 
 from contextlib import suppress
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from trioquorum.cli.command_context import CommandContext
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.interrupts import deferring_interrupts
+from trioquorum.cli.request_errors import exit_with, explain_error
 from trioquorum.cli.shared import print_json
-from trioquorum.cli.znodes import AsJson, ZnodePath, check_version, lacks_password_hash, print_text
-from trioquorum.errors import ConfigError, RequestFailed
+from trioquorum.cli.znodes import AsJson, ZnodePath, check_version, print_text
+from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import describe_acl
+from trioquorum.process.printable import printable
+
+if TYPE_CHECKING:
+    from trioquorum.bulk.acl import AclChange
+    from trioquorum.wire.records import Acl
+
+Add = Annotated[
+    list[str] | None,
+    typer.Option("--add", metavar="SCHEME:ID:PERMS", help="Grant these permissions, and keep the other entries."),
+]
+Remove = Annotated[
+    list[str] | None,
+    typer.Option("--remove", metavar="SCHEME:ID:PERMS", help="Take these permissions from this identity."),
+]
 
 
 async def acl(
@@ -17,7 +34,10 @@ async def acl(
     path: ZnodePath,
     entries: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[SCHEME:ID:PERMS]...", help="The new ACL, like world:anyone:r or auth::cdrwa."),
+        typer.Argument(
+            metavar="[SCHEME:ID:PERMS]...",
+            help="The new ACL, like world:anyone:r or auth::cdrwa. Spaces or commas separate its entries.",
+        ),
     ] = None,
     version: Annotated[
         int,
@@ -27,46 +47,109 @@ async def acl(
     ] = -1,
     as_json: AsJson = False,
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also change all descendants.")] = False,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", "-n", help="With --recursive, only show what would be done.")
-    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Only show what would be done.")] = False,
+    add: Add = None,
+    remove: Remove = None,
 ) -> None:
     """Show or change the ACL of a znode.
 
-    With --recursive, it replaces the ACL of every znode in the subtree, except for /zookeeper. It names each znode that
-    it cannot change, changes the others, and then exits with 6. After an interruption, repeat the same command.
-    While the work is unfinished, the subtree's top znode can have an extra ip entry that grants nothing.
+    --add and --remove edit the existing ACL, and keep a concurrent change by another client. If you specify both, the
+    removal comes first. A znode whose ACL would become empty is not changed.
+
+    With --recursive, it changes every znode in the subtree, except for /zookeeper. It names each znode that it cannot
+    change or verify, changes the others, and then fails. After an interruption, repeat the same command. If the new
+    ACL hides the finished znodes from you, that run does the rest and exits with 6.
     """
-    from trioquorum.bulk.export_format import parse_acl_entry
-
-    if recursive and not entries:
-        raise ConfigError("--recursive applies to a change; specify the new ACL")
-    if recursive and version != -1:
-        raise ConfigError("--version applies to a single znode; it cannot be combined with --recursive")
-    if dry_run and not recursive:
-        raise ConfigError("--dry-run needs --recursive; without a new ACL, the command shows the current one")
-    if entries:
-        found = [parse_acl_entry(each) for each in entries]
-        for entry in found:
-            if lacks_password_hash(entry):
-                raise ConfigError(
-                    "a digest entry needs a password hash, not a password or the x that hides a hash; no login would "
-                    "match it; `trioquorum digest USER` prints the id"
-                )
-        if recursive:
-            from trioquorum.cli.recursive_acl import change_subtree
-
-            await change_subtree(context, path, found, dry_run=dry_run, as_json=as_json)
-            return
-        stat = await context.client.set_acl(path, found, version)
-        with suppress(RequestFailed):  # The change is done, even if the new ACL denies reading it.
-            found, stat = await context.client.get_acl(path)
-    elif version != -1:
-        raise ConfigError("--version applies to a change; specify the new ACL")
+    client, change = context.client, _parse_change(entries or [], add or [], remove or [])
+    if change is None and (recursive or dry_run or version != -1):
+        option = "--recursive" if recursive else "--dry-run" if dry_run else "--version"
+        raise ConfigError(f"{option} applies to a change; specify the new ACL")
+    if version != -1 and (recursive or dry_run or not entries):
+        raise ConfigError(
+            "--version applies to replacing the ACL of a single znode; it cannot be combined with --recursive, "
+            "--dry-run, --add or --remove"
+        )
+    if change is None:
+        found, stat = await client.get_acl(path)
+        aversion = stat.aversion
     else:
-        found, stat = await context.client.get_acl(path)
+        from trioquorum.cli.acl_warnings import warn_about_znode
+        from trioquorum.cli.recursive_acl import change_subtree
+
+        with deferring_interrupts():
+            await _require_own_names(context, change)
+            if recursive or dry_run:
+                await change_subtree(context, path, change, dry_run=dry_run, as_json=as_json, recursive=recursive)
+                return
+            if change.replaces:
+                found = list(change.add)
+                await warn_about_znode(client, path, found)
+                aversion = (await client.set_acl(path, found, version)).aversion
+            else:
+                found, aversion = await _edit_znode(context, path, change)
+        with suppress(RequestFailed):  # The change is done, even if the new ACL denies reading it.
+            found, stat = await client.get_acl(path)
+            aversion = stat.aversion
     if as_json:
-        print_json({"path": path, "acl": describe_acl(found), "aversion": stat.aversion})
+        print_json({"path": path, "acl": describe_acl(found), "aversion": aversion})
         return
     for line in describe_acl(found) or ():
         print_text(line)
+
+
+def _parse_change(entries: list[str], add: list[str], remove: list[str]) -> "AclChange | None":
+    """Return the change that the arguments describe, or None if there are none."""
+    if not (entries or add or remove):
+        return None
+    from trioquorum.bulk.acl import AclChange
+    from trioquorum.bulk.acl_syntax import parse_typed_acl
+
+    if entries and (add or remove):
+        raise ConfigError("specify either a new ACL, or --add and --remove; commas separate the entries of an option")
+    if entries:
+        return AclChange(add=parse_typed_acl(entries), replaces=True)
+    change = AclChange(add=parse_typed_acl(add), remove=parse_typed_acl(remove))
+    for entry in (*change.add, *change.remove):
+        if entry.scheme == "auth":  # The servers store other entries in its place, so it never equals a stored one.
+            raise ConfigError("--add and --remove cannot use the scheme auth; name the user, like sasl:billing:r")
+        if not entry.perms:
+            raise ConfigError("an entry of --add or --remove has no permissions; the letters are rwcda")
+    return change
+
+
+async def _require_own_names(context: CommandContext, change: "AclChange") -> None:
+    """Refuse an ``auth`` entry that names another user: the servers ignore its id, and store the caller's logins."""
+    ids = [entry.id for entry in change.add if entry.scheme == "auth" and entry.id]
+    if not ids:
+        return
+    logins = (context.options or ConnectionOptions()).identities()
+    users = {secret.decode(errors="replace").partition(":")[0] for _, secret in logins}
+    if all(each.partition(":")[0] in users for each in ids):
+        return
+    await context.client.sync()  # A missing login must fail here, because the next error is ignored.
+    with suppress(RequestFailed):  # ZooKeeper before 3.7 has no whoAmI.
+        users |= {each.user or "" for each in await context.client.who_am_i()}
+    if any(each not in users and each.partition(":")[0] not in users for each in ids):
+        raise ConfigError(
+            "an auth entry always stands for your own logins, but this one names another user; write auth::cdrwa for "
+            "yourself, or an entry like sasl:billing:cdrwa for that user"
+        )
+
+
+async def _edit_znode(context: CommandContext, path: str, change: "AclChange") -> "tuple[list[Acl], int]":
+    """Edit the ACL of one znode. Return the expected ACL and its version, for a caller that can no longer read it."""
+    from trioquorum.bulk.acl import apply_acl, plan_acl
+    from trioquorum.cli.acl_warnings import warn_about_plan
+    from trioquorum.cli.plans import identify_caller
+
+    client = context.client
+    changed: list[str] = []
+    caller = await identify_caller(client, context.options or ConnectionOptions())
+    plan = await plan_acl(client, caller, path, change, on_read=lambda _: None, recursive=False)
+    await warn_about_plan(client, plan)
+    await apply_acl(client, caller, plan, changed.append)
+    if path in plan.failed:
+        exit_with(explain_error(plan.failed[path], path)[0], printable(f"{path}: {plan.left[path]}"))
+    if plan.steps and not changed:
+        raise RequestFailed(Code.NONODE)
+    return change.apply(plan.found[path].acl), plan.found[path].stat.aversion + len(changed)

@@ -99,6 +99,15 @@ class PlanRunner:
         exit_code = explain_error(codes[0], path)[0]
         exit_with(exit_code, f"nothing was changed, because {count} cannot be restored ({first}); {steps}")
 
+    def require_verified(self) -> None:
+        """End the command if it has resumed a run, and cannot verify some of the znodes."""
+        if self._plan.unverified:
+            count = counted(len(self._plan.unverified), "znode", grouped=True)
+            advice = "--auth-file gives an identity that can verify them, and --partial accepts that"
+            exit_with(
+                ClientExit.NOT_ALLOWED, f"not verified: {count}, which the interrupted run may have finished; {advice}"
+            )
+
     async def execute(self, client: Client, resume: str | None) -> None:
         """Execute the plan and list what was done.
 

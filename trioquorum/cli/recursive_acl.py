@@ -1,4 +1,4 @@
-"""The output of ``acl --recursive``: its dry run, progress and summary. ``bulk/acl.py`` does the work."""
+"""The output of a planned change of ACLs: its dry run, progress and summary. ``bulk/acl.py`` does the work."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -8,9 +8,10 @@ from functools import partial
 import trio
 import typer
 
-from trioquorum.bulk.acl import AclPlan, apply_acl, plan_acl
+from trioquorum.bulk.acl import AclChange, AclPlan, apply_acl, plan_acl
 from trioquorum.bulk.undo import Caller, StepFailed
 from trioquorum.cli import znodes
+from trioquorum.cli.acl_warnings import warn_about_plan
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.history import print_difference
@@ -20,17 +21,20 @@ from trioquorum.cli.request_errors import ClientExit, exit_with, explain_error
 from trioquorum.cli.shared import counted, print_json
 from trioquorum.cli.table import console
 from trioquorum.client import Client
+from trioquorum.errors import Code
 from trioquorum.offline.json_format import describe_acl
 from trioquorum.process.printable import printable
-from trioquorum.wire.records import Acl
 
 
-async def change_subtree(context: CommandContext, top: str, acl: list[Acl], *, dry_run: bool, as_json: bool) -> None:
-    """Give ``top`` and its descendants the ACL ``acl``. With JSON, the summary goes to standard error."""
+async def change_subtree(
+    context: CommandContext, top: str, change: AclChange, *, dry_run: bool, as_json: bool, recursive: bool = True
+) -> None:
+    """Apply ``change`` to ``top`` and its descendants. With JSON, the text for people goes to standard error."""
     client = context.client
     caller = await identify_caller(client, context.options or ConnectionOptions())
     with _counting("read", None) as count_read:
-        plan = await plan_acl(client, caller, top, acl, on_read=lambda _: count_read())
+        plan = await plan_acl(client, caller, top, change, on_read=lambda _: count_read(), recursive=recursive)
+    await warn_about_plan(client, plan)
     try:
         if dry_run:
             changed = await _list_changes(plan, as_json=as_json)
@@ -42,28 +46,32 @@ async def change_subtree(context: CommandContext, top: str, acl: list[Acl], *, d
                 print_json({"path": path, "do": None, "why": reason})
             else:
                 znodes.print_text(f"skipping {path}: {reason}")
-    if hidden := len(plan.unreadable - plan.failed.keys()):
-        warn(f"not verified: {_znodes(hidden)} that you may not read, which the interrupted run should have finished")
     verb = "would change" if dry_run else "changed"
     znodes.print_text(f"{verb} the ACL of {_znodes(changed)} at {top}", err=as_json)
-    if plan.failed:
-        advice = "--auth-file gives your identity, and a superuser may change every ACL"
-        exit_with(ClientExit.NOT_ALLOWED, f"{_znodes(len(plan.failed))} may keep another ACL; {advice}")
+    if plan.unverified or Code.NOAUTH in plan.failed.values():
+        advice = "--auth-file gives your identity, and a superuser may verify and change every ACL"
+        exit_with(ClientExit.NOT_ALLOWED, f"{_znodes(len(plan.left))} may keep another ACL; {advice}")
+    for path, code in plan.failed.items():
+        first = printable(f"{path}: {plan.left[path]}")
+        exit_with(explain_error(code, path)[0], f"{_znodes(len(plan.failed))} could not be changed ({first})")
 
 
 async def _list_changes(plan: AclPlan, *, as_json: bool) -> int:
-    """Print each planned change, parents first, and return their number."""
-    steps = [step for step in reversed(plan.steps) if not step.auxiliary]
-    for step in steps:
+    """Print the parsed entries and each planned change, parents first. Return the number of changes."""
+    change = plan.change
+    for title, entries in (("remove", change.remove), ("set" if change.replaces else "add", change.add)):
+        for entry in describe_acl(list(entries)) or ():
+            znodes.print_text(f"entry to {title}: {entry}", err=as_json)
+    for step in reversed(plan.steps):
         await trio.lowlevel.checkpoint()  # The session needs its heartbeats, however long the list is.
-        before = describe_acl(plan.found[step.path].acl)
-        change = {"change": "acl", "acl_before": before, "acl": describe_acl(plan.acl)}
+        before = plan.found[step.path].acl
+        difference = {"change": "acl", "acl_before": describe_acl(before), "acl": describe_acl(change.apply(before))}
         if as_json:
-            print_json({"path": step.path, "do": "acl"} | change)
+            print_json({"path": step.path, "do": "acl"} | difference)
         else:
             znodes.print_text(f"would change the ACL of {step.path}")
-            print_difference(change)
-    return len(steps)
+            print_difference(difference)
+    return len(plan.steps)
 
 
 async def _apply(client: Client, caller: Caller, plan: AclPlan, *, as_json: bool) -> int:
@@ -78,7 +86,7 @@ async def _apply(client: Client, caller: Caller, plan: AclPlan, *, as_json: bool
             print_json({"path": path, "do": "acl"})
 
     try:
-        with _counting("changed", sum(not step.auxiliary for step in plan.steps)) as count_changed:
+        with _counting("changed", len(plan.steps)) as count_changed:
             await apply_acl(client, caller, plan, on_changed)
     except BaseException as error:
         warn(f"stopped after about {_znodes(changed)}; the same command does the rest")

@@ -1,4 +1,4 @@
-"""Finds out which znodes are containers or have a TTL, for ``export`` and ``import``.
+"""Finds out which znodes are containers or have a TTL, for ``export``, ``import`` and ``acl``.
 
 ZooKeeper's protocol does not show a znode's type. A trioquorum server reveals it through an extension of getACL
 (``wire/znode_type.py``), and an older one only on its admin port.
@@ -66,6 +66,12 @@ def count_unknown_types(nodes: dict[str, CurrentZnode]) -> int:
 async def supports_type_queries(client: Client, path: str) -> bool:
     """Return whether the client's server reveals the type of the existing znode ``path``."""
     return await _query_owner(client, path) is not None
+
+
+async def query_kind(client: Client, path: str) -> str | None:
+    """Return the type of a znode, as ``describe_kind`` names it, or None if the server does not reveal it."""
+    owner = await _query_owner(client, path)
+    return None if owner is None else str(describe_kind(owner)["kind"])
 
 
 async def _query_owner(client: Client, path: str) -> int | None:

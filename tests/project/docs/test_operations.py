@@ -182,11 +182,13 @@ def require_password(reader):
     as_admin = "--tls-authority ca.pem --auth-file admin.login"
     reader.servers[0].run(f"trioquorum create --parents /invoices/archive/2026 {as_admin}")  # the existing, open znodes
     reader.run_program("private_queue")
-    reader.replay("trioquorum acl --recursive")
+    reader.replay("trioquorum acl --recursive /invoices sasl:")
+    reader.run("--add sasl:reports:r")
     for path in ("/invoices/entries", "/invoices/archive/2026"):
         assert reader.servers[0].run(f"trioquorum acl {path} {as_admin}").split() == ["sasl:billing:rwcda"]
     reader.servers[0].run(f"trioquorum delete /invoices --recursive {as_admin}")
-    reader.replay("trioquorum acl / ")
+    reader.run("trioquorum acl / ")
+    reader.servers[0].run(f"trioquorum delete /beat --recursive {as_admin}")
     use_restricted_znode(reader.servers[0])
     assert reader.run_program("login_client") == "b'world'\n"
     reader.servers[0].run("systemctl start trioquorum-backup.service")

@@ -1,5 +1,6 @@
 // The ACL of a znode as an editable table.
 import { button, el } from "./dom.js";
+import { checkEntry, parseList } from "../model/acl_syntax.js";
 
 const PERMISSIONS = [[1, "read"], [2, "write"], [4, "create"], [8, "delete"], [16, "admin"]];
 const ALL = 31;
@@ -26,7 +27,7 @@ export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
   const rows = el("tbody", {}, acl.map(entry));
   const add = button("Add", () => rows.append(entry({ perms: 1, scheme: "world", id: "anyone" })), { "aria-label": "Add an entry" });
   const keep = (use) => {
-    Promise.all([...rows.children].map((row) => read(row, digest))).then(use, (error) => tell(`The ACL is not saved: ${error.message}`));
+    Promise.all([...rows.children].map((row) => read(row, digest))).then((entries) => use(entries.flat()), (error) => tell(`The ACL is not saved: ${error.message}`));
   };
   const heads = [["scheme"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
   return el("div", { class: "acl" },
@@ -58,13 +59,20 @@ function entry({ perms, scheme, id }) {
   return row;
 }
 
+/** Return the entries of a row. If its id is a list in zkCli's form, the row is replaced by one for each entry. */
 async function read(row, digest) {
   const [{ value: scheme, defaultSelected }] = row.querySelector("select").selectedOptions;
   const { value, defaultValue } = row.querySelector(".acl-id");
   const perms = [...row.querySelectorAll("input:checked")].reduce((all, { value }) => all | Number(value), 0);
-  if (value === defaultValue && defaultSelected) return { perms, scheme, id: value }; // as the server sent it, whatever it is
+  if (value === defaultValue && defaultSelected) return [{ perms, scheme, id: value }]; // as the server sent it, whatever it is
   const id = value.trim();
-  return { perms, scheme, id: scheme === "digest" && id.includes(":") ? await hashed(id, digest) : id };
+  const listed = parseList(scheme, id);
+  if (listed) {
+    row.replaceWith(...listed.map(entry));
+    return listed;
+  }
+  const isLogin = scheme === "digest" && /:./s.test(id);
+  return [checkEntry({ perms, scheme, id: isLogin ? await hashed(id, digest) : id })];
 }
 
 /** `user:password` as ZooKeeper stores it; `user:hash` as it is. */
