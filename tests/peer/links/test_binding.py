@@ -72,6 +72,7 @@ class Machine:
 
     def __init__(self, own):
         self.answers, self.slow, self.opened = {"zoo1": own, **MEMBERS}, set(), set(own)
+        self.added = {}
 
     async def getaddrinfo(self, host, port, *_):
         name = host.decode()
@@ -87,7 +88,8 @@ class Machine:
         ip, _, interface = address.host.partition("%")
         assert bool(interface) == (ip == LINK_LOCAL)
         self.opened.add(ip)
-        return new_listener(ip)
+        self.added[ip] = new_listener(ip)
+        return self.added[ip]
 
 
 def new_listener(*ips):
@@ -143,6 +145,16 @@ async def test_outage_opens_nothing_whenever_it_begins_or_ends(autojump_clock, m
             machine.answers, machine.slow = healthy if is_ending else outage
         assert machine.opened == {PRIVATE}, offset_s
         await trio.sleep(DNS_TIMEOUT_S)
+
+
+async def test_address_opened_because_a_member_is_in_etc_hosts_closes_after_the_outage(autojump_clock, monkeypatch):
+    async with open_port(monkeypatch, [PRIVATE]) as (machine, check):
+        healthy, machine.answers = machine.answers, {"zoo1": [PRIVATE, PUBLIC], "zoo2": MEMBERS["zoo2"]}
+        await check(MEMBERS, True)
+        machine.added[PUBLIC].aclose.assert_not_awaited()
+        machine.answers = healthy
+        await check(MEMBERS, False)
+        machine.added[PUBLIC].aclose.assert_awaited_once()
 
 
 def test_every_gained_local_address_is_bound_or_reported_and_only_without_a_leader():
