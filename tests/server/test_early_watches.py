@@ -8,8 +8,11 @@ import trio
 import trio.testing
 
 from tests.kit.auth import AUTHFAILED, OK, PROVE_FIRST, ask, create_with, login
+from tests.kit.certificates import Authority
 from tests.kit.raw_clients import PING, REPLY, create, exists, request, running_as, standalone, text
+from tests.peer.parking import open_stage
 from tests.pipeline.kit import GatedDisk
+from tests.server import tls_server
 from trioquorum.config.security import AuthSettings
 from trioquorum.limits import Limits, Throttles
 from trioquorum.wire.records import Op, SaslToken
@@ -129,3 +132,51 @@ async def test_early_watches_count_as_input_and_are_limited_to_the_size_of_one_r
         assert 2 * len(watches) <= connection.inbox_bytes <= 10_000
         await client.send(watches * (10_000 // (len(watches) + 50)))
         assert await client.replies() == [(-8, PROVE_FIRST)]
+
+
+@asynccontextmanager
+async def connecting_through(driver, tmp_path, **limits):
+    """Yield a server that requires logins, and a client whose socket is served by TLS or by an I/O worker."""
+    auth = AuthSettings(sasl_users={"bob": "secret"}, **REQUIRED)
+    if driver == "tls":
+        ca = Authority(tmp_path)
+        async with tls_server.serving(tls_server.settings(ca, client_auth="none"), auth, **limits) as server:
+            yield server, await server.client(ca.client())
+    else:
+        async with running_as(standalone(auth=auth, client_processes=1, limits=Limits(**limits))) as server:
+            yield server, await server.client()
+
+
+@pytest.mark.parametrize("driver", ["tls", "worker"])
+async def test_every_driver_continues_with_the_early_watches(driver, tmp_path):
+    async with connecting_through(driver, tmp_path) as (_, client):
+        await client.send(FIRST_TOKEN + set_watches(["/"]))
+        await client.send(await answer_challenge(client))
+        assert await read_replies(client, 3) == [(2, OK), EVENT, WATCHES_SET]
+        await client.assert_alive()
+
+
+@pytest.mark.parametrize("driver", ["tls", "worker"])
+async def test_every_driver_ends_an_abandoned_login(driver, tmp_path):
+    async with connecting_through(driver, tmp_path, client_sessionless_ms=1000) as (server, client):
+        await client.send(FIRST_TOKEN + set_watches(["/"]))
+        await answer_challenge(client)
+        assert await client.replies() == []
+        assert any("did not finish its SASL login" in reason for reason in server.reasons())
+
+
+@pytest.mark.parametrize("sockets", [False, True])
+@pytest.mark.parametrize("request_max", [0, 1])
+async def test_early_watches_survive_a_leader_change_during_the_login(autojump_clock, request_max, sockets):
+    options = {"sasl_users": {"bob": "secret"}, "throttles": Throttles(request_max=request_max)}
+    async with open_stage(sockets=sockets, **options) as it:
+        client, writer = await it.connect(1), await it.connect(1)
+        await client.send(FIRST_TOKEN + set_watches(["/a"]))
+        last_token = await answer_challenge(client)
+        await writer.send(create(1, "/a"))
+        await it.crash_leader()
+        await client.send(last_token, exists(3))
+        replies = [(each.xid, each.err) for each in [await client.reply() for _ in range(4)]]
+        assert [each for each in replies if each != EVENT] == [(2, OK), WATCHES_SET, (3, OK)]
+        assert EVENT in replies[1:]
+        assert (await it.outcome()).kept == 2
