@@ -197,5 +197,5 @@ def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
         with counting_writes(1, RequestFailed(Code.CONNECTIONLOSS)):  # The second run also loses its first reply.
             succeeded, output = case.run(scene, tree)
         # Without a login, the second run cannot verify the private znodes that the first one has finished.
-        assert succeeded or re.search("not verified|may keep another ACL", str(output)), (number, output)
+        assert succeeded or re.search("not verified|could not be changed or verified", str(output)), (number, output)
         assert scene.state(tree.top) == expected, (number, output)

@@ -231,7 +231,7 @@ def test_resumed_run_says_that_it_cannot_verify_hidden_znodes(new_subtree):
     with at_write(4, error=RequestFailed(Code.SESSIONEXPIRED)):
         tree.change([ANN])
     code, output, message = tree.change([ANN])
-    assert (code, "may keep another ACL" in message, tree.differing([ANN])) == (6, True, [])
+    assert (code, "could not be changed or verified" in message, tree.differing([ANN])) == (6, True, [])
     assert f"skipping {tree.top}/a/deep/leaf: you may not read it" in output
 
 

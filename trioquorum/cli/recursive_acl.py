@@ -50,7 +50,7 @@ async def change_subtree(
     znodes.print_text(f"{verb} the ACL of {_znodes(changed)} at {top}", err=as_json)
     if plan.unverified or Code.NOAUTH in plan.failed.values():
         advice = "--auth-file gives your identity, and a superuser may verify and change every ACL"
-        exit_with(ClientExit.NOT_ALLOWED, f"{_znodes(len(plan.left))} may keep another ACL; {advice}")
+        exit_with(ClientExit.NOT_ALLOWED, f"{_znodes(len(plan.left))} could not be changed or verified; {advice}")
     for path, code in plan.failed.items():
         first = printable(f"{path}: {plan.left[path]}")
         exit_with(explain_error(code, path)[0], f"{_znodes(len(plan.failed))} could not be changed ({first})")
