@@ -72,6 +72,17 @@ def test_page_keeps_types(scene, top, action):
     assert types(scene, f"{top}-new") == TYPES
 
 
+@pytest.mark.parametrize(("name", "options"), [("box", {"container": True}), ("ttl", {"ttl_ms": 600_000})])
+def test_page_restores_a_value_into_a_recreated_znode(scene, name, options):
+    path = f"{scene.new_path()}-{name}"
+    scene.use(lambda client: client.create(path, b"then", **options))
+    version = scene.run("tree", path, "--at", "now", "--json").stdout.encode()
+    scene.use(lambda client: client.delete(path))
+    scene.use(lambda client: client.create(path, b"now", **options))
+    reply = scene.act({"do": "restore", "path": path, "go": True}, version)
+    assert (reply.get("error"), scene.run("get", path).stdout) == (None, "then")
+
+
 @pytest.mark.usefixtures("old_server")
 def test_export_fails_if_the_admin_port_does_unless_types_are_waived(scene, top):
     result = scene.run("export", top, "--admin", "http://127.0.0.1:1")
