@@ -1,6 +1,7 @@
 """Typing mistakes that the servers would accept are reported by the command."""
 
 import json
+from itertools import product
 
 import pytest
 
@@ -8,6 +9,7 @@ from tests.bulk.typed_acls import LISTS, MISTAKES
 from trioquorum.bulk.acl_syntax import parse_typed_acl
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.tree.acl import digest_id
+from trioquorum.wire.certificate import _format_name
 from trioquorum.wire.records import Acl
 
 pytestmark = pytest.mark.realtime
@@ -41,6 +43,20 @@ def test_prompt_does_not_strip_the_quotes_of_json(scene, typed, stored):
 def test_list_of_acl_entries_is_split_only_between_entries():
     for text, entries in LISTS.items():
         assert parse_typed_acl([text]) == [Acl(*entry) for entry in entries], text
+
+
+def test_subjects_that_the_servers_form_are_accepted():
+    def der(tag, *parts):
+        return bytes([tag, sum(map(len, parts))]) + b"".join(parts)
+
+    common_name = der(0x30, der(0x06, b"\x55\x04\x03"), der(0x0C, b"system:node:a"))
+    oids = [bytes([0x55, 0x04, number]) for number in range(5, 13)]
+    oids += [bytes.fromhex(each) for each in ("0992268993f22c640119", "0992268993f22c640101", "2a864886f70d010901")]
+    values = ["", "spiffe://example.org/a?b=c", *map("".join, product('a ,=+<#;"\\:\0\ré', repeat=2))]
+    for oid, value, tag in product(oids, values, (0x0C, 0x1C)):
+        attribute = der(0x30, der(0x06, oid), der(tag, value.encode()))
+        subject = _format_name(der(0x30, der(0x31, attribute, common_name), der(0x31, attribute)))
+        assert parse_typed_acl([f"x509:{subject}:r,world:anyone:r"])[0] == Acl(1, "x509", subject)
 
 
 @pytest.mark.parametrize("text", MISTAKES)

@@ -16,6 +16,7 @@ ENTRIES = {
     "ip:fe80::ca:c": (4, "ip", "fe80::ca"),
     "x509:CN=a,OU=b+UID=c,O=d e:r": (1, "x509", "CN=a,OU=b+UID=c,O=d e"),
     r"x509:CN=a:r,O=Doe\, Inc.:d": (8, "x509", r"CN=a:r,O=Doe\, Inc."),
+    "x509:CN=a,OU=,O=:r": (1, "x509", "CN=a,OU=,O="),
     "x509:1.2.840.113549.1.9.1=#160161,CN=a:r": (1, "x509", "1.2.840.113549.1.9.1=#160161,CN=a"),
 }
 
@@ -36,6 +37,10 @@ MISTAKES = [
     "x509:CN=a, O=b:r",
     "x509:CN = a:r",
     "x509:cn=a:r",
+    "x509:EMAILADDRESS=a@example.org,CN=a:r",
+    "x509:2.5.4.5=17,CN=a:r",
+    "x509:CN=a;O=b:r",
+    'x509:CN="a":r',
     "sasl:@EXAMPLE.ORG:r",
     "sasl:billing@:r",
     "sasl:billing :r",

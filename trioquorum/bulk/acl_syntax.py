@@ -22,7 +22,13 @@ _DIGEST_ID: Final = re.compile(r"[^:]*:[A-Za-z0-9+/]{22,}={0,2}")
 
 _INVALID_PRINCIPAL: Final = re.compile(r",|^[\s/@]|[\s/@]\Z|/@")
 
-_ATTRIBUTE: Final = r"[A-Z0-9.]+=(?! )(?:[^,+\\]|\\.)+(?<![^\\] )"
+_VALUE: Final = r'(?! )(?:[^,+;"<>\\]|\\.)*(?<![^\\] )'
+_ATTRIBUTE: Final = rf"(?:(?:CN=(?=[^,+])|(?:C|L|ST|STREET|O|OU|DC|UID)=){_VALUE}|[0-9.]+=#[0-9a-f]+)"
+"""One of RFC 2253's keywords with a text, or an OID with a hexadecimal value.
+
+Certificates can have empty values, but an empty CN is far more likely to come from an unset variable.
+"""
+
 _SUBJECT: Final = re.compile(rf"{_ATTRIBUTE}(?:[,+]{_ATTRIBUTE})*", re.DOTALL)
 """A certificate's subject in the form of RFC 2253, with which the servers compare an id literally."""
 

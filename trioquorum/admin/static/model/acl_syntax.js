@@ -6,7 +6,8 @@ const STARTS_WITH_SCHEME = /^(world|auth|digest|ip|sasl|x509):.*:/s;
 const EMBEDDED_ENTRY = /[\s,;](world|auth|digest|ip|sasl|x509):/;
 const DIGEST_ID = /^[^:]*:[A-Za-z0-9+/]{22,}={0,2}$/;
 const INVALID_PRINCIPAL = /,|^[\s/@]|[\s/@]$|\/@/;
-const ATTRIBUTE = String.raw`[A-Z0-9.]+=(?! )(?:[^,+\\]|\\.)+(?<![^\\] )`;
+const VALUE = String.raw`(?! )(?:[^,+;"<>\\]|\\.)*(?<![^\\] )`;
+const ATTRIBUTE = `(?:(?:CN=(?=[^,+])|(?:C|L|ST|STREET|O|OU|DC|UID)=)${VALUE}|[0-9.]+=#[0-9a-f]+)`;
 const SUBJECT = new RegExp(`^${ATTRIBUTE}(?:[,+]${ATTRIBUTE})*$`, "s");
 
 /**
