@@ -23,9 +23,10 @@ NAMED_MAX: Final = 100
 """A warning names this many znodes."""
 
 _ADVICE: Final = (
-    "grant its clients the permission c on its parent, or keep it with a permanent child, as in "
+    "grant its clients the permission c on its parent. For a lock of trioquorum, a permanent child is enough, as in "
     "`trioquorum create --parents ZNODE/keep`"
 )
+"""A permanent child suits only a lock, because other recipes, such as ``Party``, take any child for a member."""
 
 
 async def warn_about_plan(client: Client, plan: AclPlan) -> None:
