@@ -15,7 +15,7 @@ from tests.kit.samples import sample
 from trioquorum.bulk.export_format import parse_acl_entry
 from trioquorum.bulk.preflight import NO_VERSION
 from trioquorum.bulk.undo import acl_entries
-from trioquorum.cli import recursive_acl
+from trioquorum.cli import acl_warnings, recursive_acl
 from trioquorum.client import Client, blocking
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.tree.acl import digest_id
@@ -182,6 +182,14 @@ def test_losing_the_right_to_create_an_expiring_znode_is_a_warning(new_subtree, 
     assert (code, f"{tree.top}/lock" in message, f"{tree.top}/lease" in message) == (0, warns, warns)
     hides_types = request.node.callspec.params["place"] == "java"
     assert (f"{tree.top}/empty" in message, "ephemeral" in message) == (warns and hides_types, False)
+
+
+@pytest.mark.parametrize("words", [["world:anyone:r"], ["--remove", "world:anyone:c"]])
+def test_children_of_a_huge_parent_are_not_listed_for_the_warning(new_subtree, monkeypatch, words):
+    tree = new_subtree()
+    monkeypatch.setattr(acl_warnings, "CHILDREN_MAX", 2)
+    code, _, message = command_line.run("acl", tree.top, *words, "-E", tree.hosts)
+    assert (code, f"unknown type: {tree.top}/*. " in message) == (0, True)
 
 
 def test_lock_with_a_permanent_child_survives_a_restricted_parent(new_subtree):

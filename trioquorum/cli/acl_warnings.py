@@ -17,10 +17,13 @@ from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each, join
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.process.printable import printable
-from trioquorum.wire.records import Acl, Perm
+from trioquorum.wire.records import Acl, Perm, Stat
 
 NAMED_MAX: Final = 100
 """A warning names this many znodes."""
+
+CHILDREN_MAX: Final = 10_000
+"""The children of a larger parent are not inspected. Each costs two requests, which delay the change."""
 
 _ADVICE: Final = (
     "grant its clients the permission c on its parent. For a lock of trioquorum, a permanent child is enough, as in "
@@ -38,7 +41,7 @@ async def warn_about_plan(client: Client, plan: AclPlan) -> None:
         if step.found is not None and step.wanted is not None and step.found.stat.num_children:
             await trio.lowlevel.checkpoint()  # The session needs its heartbeats, however large the subtree is.
             if _loses_creators(step.found.acl, step.wanted.acl or ()):
-                parents[step.path] = step.wanted.acl or []
+                parents[step.path] = step.wanted.acl or [], step.found.stat
     await _warn_about_children(client, parents, plan.change.apply if plan.recursive else list)
 
 
@@ -51,18 +54,22 @@ async def warn_about_znode(client: Client, path: str, acl: list[Acl]) -> None:
             raise
         return  # The write that follows reports the error, or else the mistake in the path.
     if stat.num_children and _loses_creators(old, acl):
-        await _warn_about_children(client, {path: acl}, list)
+        await _warn_about_children(client, {path: (acl, stat)}, list)
 
 
 async def _warn_about_children(
-    client: Client, parents: dict[str, list[Acl]], new_acl: Callable[[Sequence[Acl]], list[Acl]]
+    client: Client, parents: dict[str, tuple[list[Acl], Stat]], new_acl: Callable[[Sequence[Acl]], list[Acl]]
 ) -> None:
-    """Warn about the children of ``parents``, whose new ACLs are given. ``new_acl`` returns a child's future ACL."""
+    """Warn about the children of ``parents``, given with new ACL and stat. ``new_acl`` returns a child's new ACL."""
     expiring: list[str] = []
     unknown: list[str] = []
     parent_acls: dict[str, list[Acl]] = {}
 
     async def list_children(parent: str) -> None:
+        acl, stat = parents[parent]
+        if stat.num_children > CHILDREN_MAX:
+            unknown.append(join(parent, "*"))
+            return
         try:
             names = await client.get_children(parent)
         except RequestFailed as error:
@@ -71,7 +78,7 @@ async def _warn_about_children(
             unknown.append(join(parent, "*"))
             return
         paths = [path for name in names if client.chroot + (path := join(parent, name)) != SYSTEM]
-        parent_acls.update(dict.fromkeys(paths, parents[parent]))
+        parent_acls.update(dict.fromkeys(paths, acl))
 
     async def inspect(path: str) -> None:
         try:
@@ -97,7 +104,7 @@ async def _warn_about_children(
         )
     if unknown:
         warn(
-            f"warning: this ACL takes away the right to create these znodes, whose types are hidden: {_name(unknown)}. "
+            f"warning: this ACL takes away the right to create these znodes of unknown type: {_name(unknown)}. "
             f"The servers delete an unused container or TTL znode, such as that of a lock, so {_ADVICE}"
         )
 
