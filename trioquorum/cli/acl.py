@@ -54,7 +54,8 @@ async def acl(
     """Show or change the ACL of a znode.
 
     --add and --remove edit the existing ACL, and keep a concurrent change by another client. If you specify both, the
-    removal comes first. A znode whose ACL would become empty is not changed.
+    removal comes first. A znode whose ACL would become empty is not changed. If a client deletes and recreates a znode
+    just as it is edited, the new znode may get the edited ACL of the old one. The command then names it, and fails.
 
     With --recursive, it changes every znode in the subtree, except for /zookeeper. It names each znode that it cannot
     change or verify, changes the others, and then fails. After an interruption, repeat the same command. If the new
