@@ -65,6 +65,7 @@ SAME_SHAPE = {
         tick_time_ms init_limit_ticks sync_limit_ticks min_session_timeout_ms max_session_timeout_ms election_settle_ms
         election_resend_ms_min election_resend_ms_max connect_timeout_ms learner_connect_tries learner_connect_retry_ms
         learner_connect_limit_ticks observer_reconnect_delay_ms leader_max_wait_for_epoch_ms observer_election_delay_ms
+        founding_wait_ms
     """,
     "storage": """
         force_sync slow_flush_ms log_preallocate_bytes disk_reserve_bytes snapshot_log_bytes snapshot_size_factor
