@@ -66,6 +66,15 @@ async def test_leader_without_clients_shows_its_role_and_its_problems():
     assert peer.problem == "its disk is nearly full"
 
 
+async def test_leader_without_clients_that_refuses_conf_is_identified_without_a_session(monkeypatch):
+    monkeypatch.setattr(status, "_query_by_session", None)  # That leader would refuse it until the timeout.
+    members = "server.1=127.0.0.1:2888:3888\nserver.2=127.0.0.2:2888:3888"
+    answers = serving("follower", NEWER) | conf(2, members), {"srvr": f"{NOT_SERVING}leadsWithoutClients={NEWER:#x}\n"}
+    async with peers(*answers) as addresses:
+        found = await ensemble_status([Target(client=address) for address in addresses], use_sessions=True)
+    assert [(peer.id, peer.role, peer.problem) for peer in found.peers] == [(2, "follower", None), (1, "leader", None)]
+
+
 @pytest.mark.parametrize(("weight", "quorum"), [(5, True), (1, False)])
 async def test_weights_count_although_a_member_is_not_identified(weight, quorum):
     config = "".join(f"server.{sid}=127.0.0.1:288{sid}:388{sid}\n" for sid in (1, 2, 3))
