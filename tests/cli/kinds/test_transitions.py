@@ -53,14 +53,14 @@ def test_strict_fails_while_a_needed_voter_runs_as_an_observer(tmp_path):
         wait_strict(site)
 
 
-@pytest.mark.parametrize("position", sample([0, 1, 2], long=0))
+@pytest.mark.parametrize("position", sample([0, 1, 2, 3], long=[3]))
 def test_observer_is_promoted_by_a_rolling_restart(position, tmp_path):
-    """The observer restarts at any ``position`` among the followers, and the leader last, as the manual says."""
+    """The observer restarts at any ``position``. The followers restart before the leader, as the manual says."""
     with open_site(Kind(observers=1), tmp_path) as site:
         leader = site.leader()
-        order = [sid for sid in (1, 2, 3) if sid != leader]
+        order = [*(sid for sid in (1, 2, 3) if sid != leader), leader]
         order.insert(position, 4)
-        for sid in (*order, leader):
+        for sid in order:
             site.stop(sid)
             site.write_config(sid, observers=[])
             site.start(sid)

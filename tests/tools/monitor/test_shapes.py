@@ -45,6 +45,48 @@ async def test_observer_is_compared_with_the_list_of_the_leader_only():
     assert [(peer.problem, peer.warnings) for peer in found.peers] == [(None, [])] * 4
 
 
+def started(answers, minutes_ago, syncs=0):
+    metrics = f"zk_uptime\t{minutes_ago * 60_000}\nzk_cnt_observer_sync_time\t{syncs}\n"
+    return answers | {"mntr": answers["mntr"] + metrics}
+
+
+@pytest.mark.parametrize(
+    ("follower_minutes", "observer_minutes", "syncs", "is_next"),
+    [
+        pytest.param(2, 1000, 2, True, id="all voters have just restarted"),
+        pytest.param(999, 1000, 2, False, id="a voter has not restarted"),
+        pytest.param(3, 2, 2, False, id="the observer has restarted too"),
+        pytest.param(2, 3, 1, False, id="all servers have just started together"),
+    ],
+)
+async def test_promoted_observer_may_restart_last(follower_minutes, observer_minutes, syncs, is_next):
+    found = await query(
+        started(leading(NEWER, 1), 1) | conf(1, list_servers(3)),
+        started(serving("follower", NEWER), follower_minutes) | conf(2, list_servers(3)),
+        started(serving("observer", NEWER), observer_minutes, syncs) | conf(3, list_servers(3, [3])),
+    )
+    observer = found.peers[-1]
+    assert (observer.problem is None, "restart it next" in "".join(observer.warnings)) == (is_next, is_next)
+
+
+@pytest.mark.parametrize(
+    ("follower_minutes", "follower_observers", "is_next"),
+    [
+        pytest.param(2, [3], True, id="only the leader has the old list"),
+        pytest.param(2, [], False, id="the follower has the leader's list"),
+        pytest.param(999, [3], False, id="no rolling restart is in progress"),
+    ],
+)
+async def test_leader_may_restart_last_after_a_demotion(follower_minutes, follower_observers, is_next):
+    found = await query(
+        started(leading(NEWER, 1), 1000) | conf(1, list_servers(3)),
+        started(serving("follower", NEWER), follower_minutes) | conf(2, list_servers(3, follower_observers)),
+        started(serving("observer", NEWER), 1) | conf(3, list_servers(3, [3])),
+    )
+    observer = found.peers[-1]
+    assert (observer.problem is None, "restart the leader next" in "".join(observer.warnings)) == (is_next, is_next)
+
+
 @pytest.mark.parametrize(("voters", "has_oracle", "quorum"), [(2, True, True), (2, False, False), (3, True, False)])
 async def test_leader_is_a_quorum_alone_only_with_a_tie_breaker_of_two_voters(voters, has_oracle, quorum):
     text = "hasOracle=true\n" * has_oracle + conf(1, list_servers(voters))["conf"]
