@@ -75,6 +75,9 @@ def test_standalone_server_has_no_members():
         (["--add", "server.4=127.0.0.1:1:2;3;127.0.0.1:3"], 2, "3 is a TLS port"),
         (["--add", "server.4=127.0.0.1:1:2;127.0.0.1:3;127.0.0.1:3"], 2, "3 is a TLS port"),
         (["--add", "server.4=127.0.0.1:1:2;127.0.0.1:3;[::]:3"], 2, "3 is a TLS port"),
+        (["--add", r"server.4=ws://127.0.0.1:1\|ws://127.0.0.1:2:observer"], 2, "is not an address"),
+        (["--add", "server.4=ws://127.0.0.1:1|ws://127.0.0.1:observer"], 2, "has no port"),
+        (["--add", "server.4=127.0.0.1:1:2:observer;tcp://127.0.0.1:99999"], 2, "is not an address"),
         (["--add", "garbage"], 1, "each --add must be like"),
     ],
 )

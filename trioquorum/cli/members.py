@@ -18,7 +18,7 @@ from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.client import Client
 from trioquorum.embedding.addresses import uses_shared_ports
 from trioquorum.errors import Code, ConfigError, RequestFailed
-from trioquorum.transport import WILDCARD_HOSTS
+from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.wire.zxid import hexadecimal
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config, parse_member
@@ -93,6 +93,7 @@ async def _reconfigure(client: Client, add: list[str], remove: list[int], versio
     if unknown := [each for each in remove if each not in known.members]:
         raise OperationRefused(Code.NONODE, "", f"{unknown[0]} is not a member; `trioquorum members` lists the ids")
     for line in ",".join(add).split(","):
+        _reject_invalid_urls(line)
         _reject_plain_address_on_tls_port(line, known)
         _reject_implicit_tcp_links(line, known)
     try:
@@ -114,6 +115,16 @@ def _explain_refusal(code: Code, known: QuorumConfig, *, is_removal: bool) -> st
     if code is Code.UNIMPLEMENTED and not known.members:
         return "a standalone server has no members; restart it with a file that lists the servers"
     return _REFUSALS.get(code)
+
+
+def _reject_invalid_urls(line: str) -> None:
+    """Refuse a server line with an invalid URL, because the leader would commit it, and that server would stop."""
+    try:
+        added = parse_member(0, line.partition("=")[2])
+    except ConfigError:
+        return  # The servers reject a malformed line.
+    for url in filter(None, (added.quorum, added.election, added.client, added.secure_client)):
+        Address.parse(url)
 
 
 def _reject_implicit_tcp_links(line: str, known: QuorumConfig) -> None:
