@@ -2,6 +2,15 @@
 # The two commands of ZooKeeper's script that manifests for its image use. Each may be followed by the path of a zoo.cfg.
 #   zkServer.sh start-foreground  runs the server as the entry point does, but as the calling user
 #   zkServer.sh status            prints the mode, or exits with 1 if the server is not serving
+# status fails if the only port is a TLS port that requires client certificates. Request /ready on the admin port then.
+#
+# A script that was written for ZooKeeper's image cannot use these parts of that image:
+# - Java, zkCli.sh and ZooKeeper's other scripts. Use trioquorum's commands instead.
+# - The other commands of zkServer.sh, and its option --config.
+# - gosu, wget and gpg.
+# - The installation directory, the sample files in /conf, and the volume /logs. The server logs to standard error.
+# - Default values in the environment, except for ZOO_DATA_DIR, ZOO_DATA_LOG_DIR and ZOO_CONF_DIR.
+# - A generated /conf/zoo.cfg to append to. Use ZOO_CFG_EXTRA instead.
 set -eu
 
 if [ "${1:-}" = start-foreground ]; then

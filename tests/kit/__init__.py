@@ -1,1 +1,21 @@
-"""Helpers that several test directories share. ``launcher`` runs server processes, also for the benchmark."""
+"""Helpers that several test directories share. ``launcher`` runs server processes, also for the benchmark.
+
+Wait for an event with the common timeout ``launcher.WITHIN_S``, unless the timeout itself is under test. Assert on
+elapsed real time only if the fixture ``is_timed`` is true, which it is in the test's nightly case. If only slowness can
+fail an assertion, begin its message with "too slow", which allows a retry (``plugins/retry.py``).
+
+These pytest marks decide where a test runs:
+
+================  ===========================================================  =======================================
+mark              use it for a test that                                       runs in
+================  ===========================================================  =======================================
+none              takes less than a second                                     ops/test and CI
+``completeness``  finds a missing entry in a table or page                     also ops/check --fast
+``slow``          takes a few seconds, alone or in all its cases               CI
+``long``          takes longer, or needs third-party programs                  CI, on the default Python and build
+``nightly``       CI has no time for; keep each case below five minutes        ops/nightly, or ops/test --nightly PATH
+================  ===========================================================  =======================================
+
+To run a test in a small and a large size, parametrize it and mark the large case. Do not read the size from an
+environment variable. If a parametrized test has too many cases for CI, wrap them in ``samples.sample``.
+"""

@@ -295,7 +295,7 @@ async def check_slow_leader_hands_over(nemesis: Nemesis) -> None:
     slowdown = random.Random(f"slow leader/{plan.seed}").choice((_slow_links, _slow_disk, _pause_repeatedly))
     slow_s = PAUSE_S if slowdown is _pause_repeatedly else 2 * delay_limit(tick_s)
     clear = 4 * IMPROVEMENT_FACTOR * (plan.delay_s + plan.flush_s) <= slow_s <= (config.sync_limit_ticks - 1) * tick_s
-    # A reconfiguration that replaces the leader counts as a handover, which delays the next (quorum-protocol §30).
+    # A reconfiguration that replaces the leader counts as a handover, which delays the next (quorum-protocol §22).
     harmless = not plan.reconfigures and all(fault.kind in HARMLESS_FAULTS for fault in plan.faults)
     if not (clear and harmless and members.contains_quorum(others)):
         return
