@@ -28,6 +28,9 @@ FLUSH_TIMEOUT_S: Final = 300.0
 DISK_SETTLE_S: Final = 1.0
 """Time allowed for disk writes to finish after everything has been applied."""
 
+PAUSE_BETWEEN_PEERS_S: Final = 1e-9
+"""Advances virtual time, because loading all snapshots of all peers in one instant can pass for a busy loop."""
+
 SESSIONS_MAX: Final = 5
 """Maximum number of sessions that are opened and closed to bring every peer to the same zxid."""
 
@@ -97,6 +100,7 @@ async def converged_tree(ensemble: MemoryEnsemble) -> DataTree:
         found[f"disk_{peer.id}"] = await recover_tree(peer.disk, keeps_digest=peer.database.tree.keeps_digest)
     trees.check_equal(found)
     for peer in peers:
+        await trio.sleep(PAUSE_BETWEEN_PEERS_S)
         await _check_snapshots(peer)
     shown = {f"peer_{peer.id}": _config_node(peer.database.tree) for peer in peers}
     invariant(len(set(shown.values())) == 1, "all peers have the same config znode", **shown)
