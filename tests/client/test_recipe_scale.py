@@ -163,6 +163,18 @@ def test_timeout_of_zero_expires_if_a_long_backlog_is_claimed():
     run(0, main)
 
 
+def test_timeout_expires_if_every_list_of_the_backlog_loses_the_connection():
+    async def main():
+        async with open_clients() as (client, traffic, other):
+            await fill(other)
+            traffic.on_sent = lambda it: it.op == Op.GET_CHILDREN and b"entries" in it.body and traffic.disconnect()
+            with trio.fail_after(1), pytest.raises(TimedOut):
+                async with Queue(client, "/q").taken(timeout=0.1):
+                    pytest.fail("the backlog cannot be listed")
+
+    run(0, main)
+
+
 def test_workers_list_a_backlog_themselves_if_they_may_not_watch_the_queue():
     async def main():
         async with open_clients() as (client, _, other):
