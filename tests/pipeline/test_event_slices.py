@@ -8,10 +8,12 @@ import trio
 
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.pipeline.slices import DEFERRED_COMMITS_MAX, SlicedApply
+from trioquorum.pipeline.slices import DEFERRED_COMMITS_MAX, PAUSED_COMMITS_MAX, SlicedApply
 from trioquorum.storage.applier import Applier, CommittedLog
 from trioquorum.testing import open_ensemble
 from trioquorum.tree.data_tree import EVENTS_PER_NODE, DataTree
+from trioquorum.wire.records import OPEN_ACL_LIST, Op
+from trioquorum.wire.txn import MultiTxn, SetDataTxn, SubTxn, Txn, TxnHeader
 from trioquorum_transports.memory import MemoryNetwork
 
 SLICE_NODES = 40
@@ -98,19 +100,64 @@ async def test_events_per_turn_are_bounded_and_precede_the_change(delete, znodes
             assert max(crowd.calls.values()) <= 2 * SLICE_NODES * EVENTS_PER_NODE
 
 
-def test_commits_that_wait_for_a_pause_are_bounded_and_keep_their_order():
-    tree, applied = DataTree(), []
+class LaggingPeer:
+    """Applies multis of ``size`` operations, or single writes if it is 0. Their events fill at least one slice each."""
 
-    def apply(number):
-        applied.append(number)
-        tree.watches.events = tree.slice_events
-        sliced_apply.pause()
+    def __init__(self, size):
+        self.tree, self.size, self.committed, self.zxids = DataTree(), size, 0, []
+        self.tree.create("/a", b"", OPEN_ACL_LIST, 0, -1, 0, 0)
+        self.tree.watches.add_persistent(
+            "/a", Watcher(SimpleNamespace(calls=Counter(), turn=0, events=0)), recursive=True
+        )
+        self.tree.slice_events = 1
+        self.applier = Applier(self.tree, CommittedLog(10), Events())
+        self.sliced_apply = SlicedApply(self.applier, self, 0)
+        self.sliced_apply.on_busy = list
 
-    sliced_apply = SlicedApply(Applier(tree, CommittedLog(10), Events()), SimpleNamespace(apply=apply), 0)
-    sliced_apply.on_busy = list
-    apply(0)
-    for number in range(1, DEFERRED_COMMITS_MAX + 50):
-        assert sliced_apply.accept(number)
-        assert len(applied) == max(number + 1 - DEFERRED_COMMITS_MAX, 1)
-    sliced_apply.finish()
-    assert applied == list(range(DEFERRED_COMMITS_MAX + 50))
+    def commit(self, count):
+        for _ in range(count):
+            self.committed += 1
+            op, record = Op.SET_DATA, SetDataTxn("/a", b"", 1)
+            if self.size:
+                op, record = Op.MULTI, MultiTxn([SubTxn(op, record.encode())] * self.size)
+            self.applier.committed_log.logged([(self.committed, b"")], 0)
+            self.apply(Txn(TxnHeader(1, 1, self.committed, 0, op), record))
+
+    def apply(self, txn):
+        if not self.sliced_apply.accept(txn):
+            self.applied(txn, self.applier.apply(txn))
+            self.sliced_apply.pause()
+
+    def applied(self, txn, applied):
+        self.zxids.append(txn.header.zxid)
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_commits_that_wait_for_events_are_bounded_and_keep_their_order(size):
+    peer = LaggingPeer(size)
+    peer.commit(PAUSED_COMMITS_MAX + 50)
+    assert peer.committed - len(peer.zxids) == PAUSED_COMMITS_MAX + bool(size)  # One multi is in progress.
+    peer.sliced_apply.finish()
+    assert peer.zxids == list(range(1, peer.committed + 1))
+
+
+def test_more_commits_may_wait_for_a_long_read_than_for_events():
+    peer, slices = LaggingPeer(0), iter([False, True])
+    peer.commit(2)
+    peer.sliced_apply.finish()
+    peer.sliced_apply.begin(lambda: next(slices))
+    peer.commit(DEFERRED_COMMITS_MAX)
+    assert peer.zxids == [1, 2]
+    peer.commit(1)
+    assert len(peer.zxids) > 2
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_long_read_runs_between_commits_while_the_peer_keeps_lagging(size):
+    peer, reads = LaggingPeer(size), []
+    peer.commit(10)
+    peer.sliced_apply.begin_low_priority(lambda: reads.append(peer.tree.whole) or True)
+    for _ in range(10):
+        peer.commit(2)
+        peer.sliced_apply.run_slice()
+    assert reads == [True]

@@ -260,6 +260,7 @@ class LongTxn:
         self.txn = txn
         self.touched: set[str] = set()
         self.applied: Applied | None = None
+        self.is_paused_for_events = False
         self._tree = tree
         tree.whole = False
         record = txn.record
@@ -286,6 +287,7 @@ class LongTxn:
         finally:
             watches.batches = None
         if not is_complete:
+            self.is_paused_for_events = watches.events >= self._tree.slice_events
             watches.events = 0
             return False
         tree, zxid = self._tree, self.txn.header.zxid
