@@ -147,3 +147,15 @@ async def test_only_reachable_server_gives_advice_about_the_others():
     async with peers(serving("follower", NEWER) | conf(1, list_servers(3))) as (address,):
         _, _, errors = await trio.to_thread.run_sync(run, "status", "-E", f"127.0.0.1:{address.port}")
     assert "add the addresses that lead to them to --ensemble" in errors
+
+
+@pytest.mark.parametrize("is_balancer", [False, True])
+async def test_name_is_kept_if_it_leads_to_the_own_address_of_a_member(monkeypatch, is_balancer):
+    """Commands reach the admin port at the host of this row, and its certificate may have only that name."""
+    monkeypatch.setattr(status, "LOOPBACK_HOSTS", frozenset())  # The fake servers stand for remote ones.
+    answers = leading(NEWER, 0)
+    async with peers(answers, answers) as (own, balancer):
+        answers |= conf(1, f"server.1=127.0.0.1:2888:3888;127.0.0.1:{own.port}")
+        named = replace(balancer if is_balancer else own, host="localhost")
+        found = await ensemble_status([Target(client=named)])
+    assert [(peer.id, peer.address) for peer in found.peers] == [(1, str(own if is_balancer else named))]
