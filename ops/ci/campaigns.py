@@ -88,8 +88,9 @@ def mutation(night: Night) -> Iterator[Step]:
 
 
 def instructions(_night: Night) -> Iterator[Step]:
-    """The instructions per request, compared with the recorded counts."""
+    """The instructions per request, compared with the recorded counts, and on a crowded server with an empty one."""
     yield Step("counts", "python -m bench instructions --check")
+    yield Step("crowded", "python -m bench crowded-instructions --build compiled")
 
 
 def seeds(night: Night) -> Iterator[Step]:
