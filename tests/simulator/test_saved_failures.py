@@ -20,7 +20,13 @@ PLANS = {
     for file in sorted((Path(__file__).parent / "failures").glob("*.json"))
 }
 
-KNOWN_BUGS: frozenset[str] = frozenset({"followers-stall-in-turn-behind-a-black-hole"})
+KNOWN_BUGS: frozenset[str] = frozenset(
+    {
+        "a-check-makes-a-distant-leader-hand-over",
+        "followers-stall-in-turn-behind-a-black-hole",
+        "no-leader-soon-after-blocked-ports-are-repaired",
+    }
+)
 """The plans whose bug is not fixed yet. They must fail, and the manual must list them."""
 
 EXPECTED_FAILURE = pytest.mark.xfail(reason="a known issue", raises=AssertionError, strict=True)
