@@ -52,6 +52,7 @@ NOT_RUN = {
     ("ops/docs/kubernetes.md", "helm "): "needs Kubernetes; ops/nightly containers runs it",
     ("ops/docs/kubernetes.md", "kubectl "): "the same",
     ("ops/docs/kubernetes.md", "rclone"): "the same",
+    ("ops/docs/kubernetes.md", "# kerberos.yaml"): "tests/process/test_chart.py runs it",
     (
         "ops/docs/migrate.md",
         "takeover /etc/zookeeper/zoo.cfg\n",

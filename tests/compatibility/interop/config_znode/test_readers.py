@@ -28,7 +28,7 @@ READERS = (
 JAVA_SOURCE = Path(__file__).parents[1] / "curator/ConfigReaders.java"
 LIST_SERVERS = """
 import json, sys
-from trioquorum.client.connecting.servers import listed
+from trioquorum.client.servers import listed  # its path in 0.8.0
 print(json.dumps([listed(text) for text in json.load(sys.stdin)]))
 """
 
