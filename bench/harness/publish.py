@@ -47,6 +47,7 @@ RUNS: Final = {
     "cores": f"{_BENCH} cores --plain CHECKOUT --rounds 5 --seconds 0.6",
     "one-server": f"{_STEADY} herd --peers 1",
     "three-servers": f"{_STEADY} --tls all",
+    "crowded": f"{_BENCH} production --crowded --plain CHECKOUT --rounds 5 --seconds 1 --warm-up-s 70 get set locks",
     "failover": f"{_COMPARE} --rounds 3 failover",
     "failover-clients": f"{_BENCH} failover-clients --plain CHECKOUT --rounds 3",
     "silent-failover": f"{_BENCH} silent-failover --plain CHECKOUT --rounds 3",

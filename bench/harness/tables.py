@@ -116,6 +116,13 @@ TABLES: Final = {
     "three-servers": Table(
         "CPU µs, three servers, TLS", {f"`{it}`": ("three-servers", it, CPU) for it in _STEADY}, SERVERS, -1
     ),
+    "crowded": Table(
+        "CPU µs, three crowded servers",
+        {f"`{it}`": ("crowded", it, CPU) for it in ("get", "set", "locks")},
+        SERVERS,
+        -1,
+        all_ratios=True,
+    ),
     "failover": Table(
         "seconds",
         {
