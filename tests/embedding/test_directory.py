@@ -1,4 +1,4 @@
-"""What an instance without data remembers from its directory."""
+"""The state that an instance without data recovers from its directory."""
 
 import pytest
 import trio

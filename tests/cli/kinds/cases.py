@@ -48,7 +48,7 @@ def check_write(site):
 
 
 def check_invariants(site):
-    """Assert that a write succeeds, and that whoever the ensemble refused at first is still refused."""
+    """Assert that a write succeeds, and that each caller that was refused at first is still refused."""
     kind = site.kind
     check_write(site)
     site.expect("get", "/app" if kind.requires_login else "/private", without=["--auth-file"], code=6)
