@@ -161,3 +161,27 @@ def test_long_read_runs_between_commits_while_the_peer_keeps_lagging(size):
         peer.commit(2)
         peer.sliced_apply.run_slice()
     assert reads == [True]
+
+
+@pytest.mark.parametrize("after_a_pause", [False, True])
+def test_commits_that_arrive_do_not_make_a_large_transaction_block(after_a_pause):
+    peer = LaggingPeer(0)
+    peer.commit(int(after_a_pause))
+    peer.size = peer.tree.slice_write_nodes + 1
+    peer.commit(1)
+    large, peer.size = peer.committed, 0
+    while not (peer.applier.unfinished and peer.applier.unfinished.is_paused_for_events):
+        peer.sliced_apply.run_slice()
+    peer.commit(2 * PAUSED_COMMITS_MAX)
+    assert large not in peer.zxids
+    peer.sliced_apply.finish()
+    assert peer.zxids == list(range(1, peer.committed + 1))
+
+
+def test_commits_that_arrive_do_not_make_a_long_read_block_after_a_pause():
+    peer, slices = LaggingPeer(0), iter([False] * 10 + [True])
+    peer.commit(1)
+    peer.sliced_apply.begin_low_priority(lambda: next(slices))
+    peer.sliced_apply.run_slice()
+    peer.commit(2 * PAUSED_COMMITS_MAX)
+    assert peer.zxids == [1]

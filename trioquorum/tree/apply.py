@@ -253,7 +253,8 @@ def creates_quota(txn: Txn) -> bool:
 class LongTxn:
     """Applies one long transaction in slices. No other transaction may be applied meanwhile.
 
-    ``applied`` holds the result once ``apply_slice`` has returned True.
+    ``applied`` holds the result once ``apply_slice`` has returned True. Unless ``is_large`` is set, only watch events
+    can make the transaction long.
     """
 
     def __init__(self, tree: DataTree, txn: Txn) -> None:
@@ -261,6 +262,7 @@ class LongTxn:
         self.touched: set[str] = set()
         self.applied: Applied | None = None
         self.is_paused_for_events = False
+        self.is_large = _is_large(tree, txn)
         self._tree = tree
         tree.whole = False
         record = txn.record
@@ -273,7 +275,7 @@ class LongTxn:
         self._slices: Iterator[None] | None = None
         if txn.operations is not None:
             self._operations = txn.operations
-        elif type(record) is MultiTxn and not _is_large(tree, txn):
+        elif type(record) is MultiTxn and not self.is_large:
             self._operations = [Operation(part.type, decode_part(part)) for part in record.txns or ()]
         else:
             self._slices = self._make_slices()
@@ -308,7 +310,7 @@ class LongTxn:
     def _make_slices(self) -> Iterator[None]:
         record = self.txn.record
         if type(record) is CloseSessionTxn:
-            if _is_large(self._tree, self.txn):
+            if self.is_large:
                 return self._send_events_after(self._close_session(record.paths or []))
             return self._send_events_after(self._close_small_session(record.paths or []))
         if type(record) is MultiTxn:
