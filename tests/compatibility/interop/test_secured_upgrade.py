@@ -1,10 +1,14 @@
-"""A secured ensemble is upgraded from the previous release, while clients write and hold locks, and backups run."""
+"""A secured ensemble is upgraded from the previous release, while clients write and hold locks, and backups run.
+
+Both releases then restore backups from before, during and after each rolling restart.
+"""
 
 import os
 import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -18,6 +22,7 @@ from tests.compatibility.interop.credentials.certificates import (
     renew_servers,
     turn_on_tls,
 )
+from tests.compatibility.interop.credentials.clients import JOBS, Login
 from tests.compatibility.interop.credentials.deployment import IDS, Deployment, install
 from tests.compatibility.interop.credentials.passwords import (
     NEW,
@@ -26,11 +31,14 @@ from tests.compatibility.interop.credentials.passwords import (
     set_client_passwords,
     set_peer_passwords,
 )
+from tests.compatibility.interop.curator_locks import NEEDS_CURATOR
+from tests.compatibility.interop.setups.holders import HolderGroup, Route
+from tests.compatibility.interop.setups.programs import build_holders
 from tests.kit.earlier_versions import COMMITS, extract_source
 from tests.kit.launcher import MODULE, REPOSITORY, WITHIN_S, checkout_variables
 from trioquorum.tools.backup import archive
 
-pytestmark = [pytest.mark.interop, pytest.mark.realtime, pytest.mark.nightly]
+pytestmark = [pytest.mark.interop, pytest.mark.realtime, pytest.mark.nightly, NEEDS_CURATOR]
 
 CURRENT = trioquorum.__version__
 PREVIOUS = next(version for version in COMMITS if version != CURRENT)
@@ -41,23 +49,60 @@ def running_versions(deployment):
     return re.findall(r"trioquorum (\d+\.\d+\.\d+)", output)
 
 
-def back_up(deployment):
-    """Run ``backup`` of the deployment's version, and assert that it contains every write acknowledged before."""
-    acknowledged = {path for writer in deployment.writers for path in list(writer.acknowledged)}
-    folder, source = Path(mkdtemp(dir=deployment.directory)), deployment.source
-    command = [sys.executable, *MODULE, "backup", folder, "--ensemble", deployment.ensemble]
+def run_version(source, *arguments):
+    command = [sys.executable, *MODULE, *arguments]
     subprocess.run(command, env=os.environ | checkout_variables(source), cwd=source, timeout=WITHIN_S, check=True)
+
+
+def back_up(deployment):
+    """Run ``backup`` of the deployment's version. Return its folder, and the earlier writes, which it must contain."""
+    acknowledged = {path for writer in deployment.writers for path in list(writer.acknowledged)}
+    folder = Path(mkdtemp(dir=deployment.directory))
+    run_version(deployment.source, "backup", folder, "--ensemble", deployment.ensemble)
     _, tree = archive.read(folder)
     assert acknowledged <= tree.nodes.keys()
+    return folder, acknowledged
 
 
 def roll_during_backups(deployment):
-    """Do a rolling restart, and take one backup after another until it has finished."""
+    """Do a rolling restart, and take one backup after another until it has finished. Return the middle one."""
+    backups = []
     with ThreadPoolExecutor(1) as pool:
         roll = pool.submit(deployment.roll)
         while not roll.done():
-            back_up(deployment)
+            backups.append(back_up(deployment))
         roll.result()
+    return backups[len(backups) // 2]
+
+
+def check_restored(source, folder, acknowledged):
+    """Restore a backup with the version in ``source``, and read its writes through a server of that version."""
+    with Deployment(Path(mkdtemp(dir=folder.parent))) as restored:
+        restored.source = source
+        set_passwords(restored, OLD)
+        run_version(source, "restore", folder, *(home / "data" for home in restored.homes.values()))
+        for i in IDS:
+            restored.launch(i)
+        restored.wait_serving()
+        with restored.connect(Login(sasl=("billing", OLD))) as client:
+            assert acknowledged <= {f"{JOBS}/{name}" for name in client.get_children(JOBS)}
+
+
+def roll_through_versions(deployment, login, sources):
+    """Upgrade, roll back and upgrade again while Curator holds a lock. Return backups from every stage."""
+    directory = deployment.directory / "holders"
+    directory.mkdir()
+    commands = {"Curator": build_holders(directory)["Curator"]}
+    with closing(HolderGroup("upgrade", commands, directory)) as holders:
+        holders.start(Route("secured", ",".join(deployment.addresses), login.trust, password=login.sasl), [])
+        backups = [back_up(deployment)]
+        for version in (CURRENT, PREVIOUS, CURRENT):
+            deployment.source = sources[version]
+            backups += [roll_during_backups(deployment), back_up(deployment)]
+            assert running_versions(deployment) == [version] * len(IDS)
+            holders.verify_locks(f"the restart with {version}")
+        holders.verify_results()
+    return backups
 
 
 def set_passwords(deployment, first, second=None):
@@ -101,14 +146,14 @@ def test_upgrade_rollback_and_new_credentials_keep_writes_and_locks(tmp_path, tm
         deployment.source = sources[PREVIOUS]
         deployment.start(login)
         assert running_versions(deployment) == [PREVIOUS] * len(IDS)
-
-        for version in (CURRENT, PREVIOUS, CURRENT):
-            deployment.source = sources[version]
-            roll_during_backups(deployment)
-            assert running_versions(deployment) == [version] * len(IDS)
+        backups = roll_through_versions(deployment, login, sources)
 
         new_certificates = replace_ca(deployment, login, old_ca, new_ca)
         deployment.finish(replace_passwords(deployment, login))
         check_replaced(deployment.election_ports, old_certificates[1], new_certificates[1])
         assert not admitting_servers(deployment, login)
         record_property("acknowledged writes", sum(len(writer.acknowledged) for writer in deployment.writers))
+
+    for backup in backups:
+        for source in sources.values():
+            check_restored(source, *backup)

@@ -163,10 +163,14 @@ class HolderGroup:
         report(f"{self._setup}: {step}: {len(self._select_intact())} of {len(self._holders)} clients hold their locks")
 
     def verify_restarts(self, do_rolling_restart):
-        """Require every holder to keep its lock and its watch through the rolling restarts. Report each result."""
+        """Require every holder to keep its lock and its watch through the rolling restarts."""
         for number in range(1, ROLLING_RESTARTS + 1):
             do_rolling_restart()
             self.verify_locks(f"rolling restart {number}")
+        self.verify_results()
+
+    def verify_results(self):
+        """Check the watches, report each holder's result, and require that none has failed at any step."""
         for holder in self._select_intact():
             holder.verify_watch()
         results = {key: f"FAILED at {it.failure}" if it.failure else "passed" for key, it in self._holders.items()}
