@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.pipeline.slices import DEFERRED_COMMITS_MAX, PAUSED_COMMITS_MAX, SlicedApply
+from trioquorum.pipeline.slices import DEFERRED_COMMITS_MAX, DEFERRED_PER_SLICE, PAUSED_COMMITS_MAX, SlicedApply
 from trioquorum.storage.applier import Applier, CommittedLog
 from trioquorum.testing import open_ensemble
 from trioquorum.tree.data_tree import EVENTS_PER_NODE, DataTree
@@ -185,3 +185,26 @@ def test_commits_that_arrive_do_not_make_a_long_read_block_after_a_pause():
     peer.sliced_apply.run_slice()
     peer.commit(2 * PAUSED_COMMITS_MAX)
     assert peer.zxids == [1]
+
+
+def test_backlog_of_a_long_read_is_applied_in_slices_while_commits_arrive():
+    peer = LaggingPeer(0)
+    peer.sliced_apply.begin(iter([False, True]).__next__)
+    peer.commit(10 * DEFERRED_PER_SLICE)
+    while len(peer.zxids) < 10 * DEFERRED_PER_SLICE:
+        before = len(peer.zxids)
+        peer.sliced_apply.run_slice()
+        peer.commit(1)
+        assert 0 < len(peer.zxids) - before <= DEFERRED_PER_SLICE + 1
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_repeated_long_reads_do_not_let_the_backlog_grow(size):
+    peer, per_turn, read_slices = LaggingPeer(size), 10, 20
+    peer.commit(2)
+    for _ in range(50):
+        peer.sliced_apply.begin_low_priority(iter([False] * read_slices + [True]).__next__)
+    for _ in range(500):
+        peer.commit(per_turn)
+        peer.sliced_apply.run_slice()
+        assert peer.committed - len(peer.zxids) <= PAUSED_COMMITS_MAX + per_turn * (read_slices + 2)
