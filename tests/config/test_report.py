@@ -1,5 +1,8 @@
 """The effective settings, and startup warnings about settings that are valid but probably unintended."""
 
+import os
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -234,3 +237,17 @@ def test_admin_settings_are_shown_with_the_key_that_sets_them(tmp_path, members,
     path = write_files(tmp_path, members, static="\n".join(["clientPort=2181", *lines, ""]))
     shown = {each.name: each for each in effective_values(load_zoo_cfg(path)[0], setting_sources_in_zoo_cfg(path))}
     assert (shown[name].value, shown[name].source.split()[-1]) == (value, lines[-1].partition("=")[0])
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs named pipes")
+def test_named_pipe_is_not_read_again(tmp_path: Path) -> None:
+    """A second read would wait for a writer that has finished."""
+    server = written_config(tmp_path, auth=AuthSettings(sasl_users={"ann": "a secret"}))
+    os.mkfifo(tmp_path / "pipe.toml")
+    (tmp_path / "pipe.toml").chmod(0o644)
+    with ThreadPoolExecutor(1) as pool:
+        warnings = pool.submit(list, config_warnings(server, tmp_path / "pipe.toml"))
+        while not wait([warnings], timeout=0.1).done:
+            with suppress(OSError):  # End a second read, if there is one, so that the test fails instead of hanging.
+                os.close(os.open(tmp_path / "pipe.toml", os.O_WRONLY | os.O_NONBLOCK))
+    assert warnings.result() == []
