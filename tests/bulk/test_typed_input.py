@@ -89,3 +89,10 @@ def test_page_does_not_copy_a_hidden_hash_to_a_subtree(scene):
     shown = [{"perms": 31, "scheme": "digest", "id": "ann:x"}, {"perms": 1, "scheme": "world", "id": "anyone"}]
     reply = scene.act({"do": "acl", "path": path, "acl": shown, "go": True})
     assert ("password hash" in reply["error"], scene.state(path)) == (True, before)
+
+
+@pytest.mark.parametrize("text", ["auth:anyone:cdrwa", "auth::cdrwa ip:10.0.0.1:"])
+def test_harmless_acl_that_earlier_versions_accepted_is_set(scene, text):
+    path = scene.new_path()
+    printed = scene.run("prompt", input=f"login digest ann:secret\ncreate {path}\nacl {path} {text}\n").stdout.split()
+    assert f"digest:{digest_id(b'ann:secret')}:rwcda" in printed

@@ -10,7 +10,7 @@ from typing import Final
 
 from trioquorum.bulk.export_format import parse_acl_entry
 from trioquorum.errors import ConfigError
-from trioquorum.wire.records import Acl
+from trioquorum.wire.records import Acl, Perm
 
 _SEPARATOR: Final = re.compile(r"(:[rwcda]*)\s*,\s*(?=[\w.-]+:)")
 """The comma between two entries, as in zkCli.sh. Other commas belong to an id, as in ``x509:CN=a,O=b:r``."""
@@ -40,8 +40,9 @@ def parse_typed_acl(texts: Iterable[str]) -> list[Acl]:
         ConfigError: an entry is malformed, or no login can match it.
     """
     acl = [parse_acl_entry(part) for text in texts for part in _SEPARATOR.sub("\\1\0", text).split("\0")]
+    has_admin = any(entry.perms & Perm.ADMIN for entry in acl)
     for entry in acl:
-        if problem := _find_problem(entry):
+        if problem := _find_problem(entry, has_admin=has_admin):
             raise ConfigError(problem)
     return acl
 
@@ -51,14 +52,15 @@ def lacks_password_hash(entry: Acl) -> bool:
     return entry.scheme == "digest" and not _DIGEST_ID.fullmatch(entry.id or "")
 
 
-def _find_problem(entry: Acl) -> str:
+def _find_problem(entry: Acl, *, has_admin: bool) -> str:
     """Describe the mistake in ``entry``, or return an empty string. An id that may hold a password is not quoted."""
     scheme, id_ = entry.scheme, entry.id or ""
     if _EMBEDDED_ENTRY.search(id_):
         return f"the id of a {scheme} entry contains another entry; write scheme:id:perms,scheme:id:perms"
     if not id_.strip() and scheme != "auth":
         return f"a {scheme} entry has an empty id, perhaps from an unset shell variable; no login would match it"
-    if not entry.perms and scheme != "world":  # world:anyone: is the only way to admit nobody but the superusers.
+    # An entry with ADMIN can correct this mistake, and world:anyone: is the only way to admit only the superusers.
+    if not entry.perms and not has_admin and scheme != "world":
         return f"a {scheme} entry has no permissions, perhaps from an unset shell variable; the letters are rwcda"
     if lacks_password_hash(entry):
         return (

@@ -120,7 +120,7 @@ def _parse_change(entries: list[str], add: list[str], remove: list[str]) -> "Acl
 
 async def _require_own_names(context: CommandContext, change: "AclChange") -> None:
     """Refuse an ``auth`` entry that names another user: the servers ignore its id, and store the caller's logins."""
-    ids = [entry.id for entry in change.add if entry.scheme == "auth" and entry.id]
+    ids = [entry.id for entry in change.add if entry.scheme == "auth" and entry.id and entry.id != "anyone"]
     if not ids:
         return
     logins = (context.options or ConnectionOptions()).identities()
