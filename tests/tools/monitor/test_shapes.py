@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from tests.kit.command_line import run
 from tests.tools.monitor.fake_servers import NEWER, NOT_SERVING, conf, leading, peers, serving
-from trioquorum.tools.monitor import status
+from trioquorum.tools.monitor import discovery, status
 from trioquorum.tools.monitor.named_addresses import NamedAddress
 from trioquorum.tools.monitor.status import Target, ensemble_status
 from trioquorum.zab.reconfig import parse_config
@@ -159,3 +159,17 @@ async def test_name_is_kept_if_it_leads_to_the_own_address_of_a_member(monkeypat
         named = replace(balancer if is_balancer else own, host="localhost")
         found = await ensemble_status([Target(client=named)])
     assert [(peer.id, peer.address) for peer in found.peers] == [(1, str(own if is_balancer else named))]
+
+
+async def test_https_admin_port_is_tried_at_the_name_of_a_server_behind_nat(monkeypatch):
+    async def read_instance(*_):
+        await trio.lowlevel.checkpoint()
+        return "one"
+
+    monkeypatch.setattr(status, "LOOPBACK_HOSTS", frozenset())  # The fake servers stand for remote ones.
+    monkeypatch.setattr(discovery, "read_instance", read_instance)
+    answers = leading(NEWER, 0) | {"envi": "adminUrl=https://0.0.0.0:8443\nadminInstance=one\n"}
+    async with peers(answers, answers) as (own, outer):
+        answers |= conf(1, f"server.1=127.0.0.1:2888:3888;127.0.0.1:{own.port}")
+        urls, _ = await discovery.find_admin_ports([Target(client=replace(outer, host="localhost"))])
+    assert urls == ["https://localhost:8443"]
