@@ -45,23 +45,32 @@ async def test_observer_is_compared_with_the_list_of_the_leader_only():
     assert [(peer.problem, peer.warnings) for peer in found.peers] == [(None, [])] * 4
 
 
+async def test_voter_that_observes_does_not_block_a_promotion_without_mntr():
+    observer = {"srvr": serving("observer", NEWER)["srvr"]} | conf(3, list_servers(3, [3]))
+    follower = serving("follower", NEWER) | conf(2, list_servers(3))
+    last = (await query(leading(NEWER, 1) | conf(1, list_servers(3)), follower, observer)).peers[-1]
+    assert (last.problem, "runs as an observer" in last.warnings[0]) == (None, True)
+
+
 def started(answers, minutes_ago, syncs=0):
     metrics = f"zk_uptime\t{minutes_ago * 60_000}\nzk_cnt_observer_sync_time\t{syncs}\n"
     return answers | {"mntr": answers["mntr"] + metrics}
 
 
 @pytest.mark.parametrize(
-    ("follower_minutes", "observer_minutes", "syncs", "is_next"),
+    ("leader_minutes", "follower_minutes", "observer_minutes", "syncs", "is_next"),
     [
-        pytest.param(2, 1000, 2, True, id="all voters have just restarted"),
-        pytest.param(999, 1000, 2, False, id="a voter has not restarted"),
-        pytest.param(3, 2, 2, False, id="the observer has restarted too"),
-        pytest.param(2, 3, 1, False, id="all servers have just started together"),
+        pytest.param(1, 2, 1000, 2, True, id="all voters have just restarted"),
+        pytest.param(1, 60, 1000, 2, True, id="the restarts have taken an hour"),
+        pytest.param(60, 61, 1000, 2, False, id="the last restart was an hour ago"),
+        pytest.param(1, 1000, 1000, 2, False, id="a voter has not restarted"),
+        pytest.param(1, 3, 2, 2, False, id="the observer has restarted too"),
+        pytest.param(1, 2, 3, 1, False, id="all servers have just started together"),
     ],
 )
-async def test_promoted_observer_may_restart_last(follower_minutes, observer_minutes, syncs, is_next):
+async def test_promoted_observer_may_restart_last(leader_minutes, follower_minutes, observer_minutes, syncs, is_next):
     found = await query(
-        started(leading(NEWER, 1), 1) | conf(1, list_servers(3)),
+        started(leading(NEWER, 1), leader_minutes) | conf(1, list_servers(3)),
         started(serving("follower", NEWER), follower_minutes) | conf(2, list_servers(3)),
         started(serving("observer", NEWER), observer_minutes, syncs) | conf(3, list_servers(3, [3])),
     )
@@ -70,18 +79,21 @@ async def test_promoted_observer_may_restart_last(follower_minutes, observer_min
 
 
 @pytest.mark.parametrize(
-    ("follower_minutes", "follower_observers", "is_next"),
+    ("follower_minutes", "observer_minutes", "follower_observers", "is_next"),
     [
-        pytest.param(2, [3], True, id="only the leader has the old list"),
-        pytest.param(2, [], False, id="the follower has the leader's list"),
-        pytest.param(999, [3], False, id="no rolling restart is in progress"),
+        pytest.param(2, 1, [3], True, id="only the leader has the old list"),
+        pytest.param(60, 1, [3], True, id="the restarts have taken an hour"),
+        pytest.param(2, 1, [], False, id="the follower has the leader's list"),
+        pytest.param(999, 998, [3], False, id="no rolling restart is in progress"),
     ],
 )
-async def test_leader_may_restart_last_after_a_demotion(follower_minutes, follower_observers, is_next):
+async def test_leader_may_restart_last_after_a_demotion(
+    follower_minutes, observer_minutes, follower_observers, is_next
+):
     found = await query(
         started(leading(NEWER, 1), 1000) | conf(1, list_servers(3)),
         started(serving("follower", NEWER), follower_minutes) | conf(2, list_servers(3, follower_observers)),
-        started(serving("observer", NEWER), 1) | conf(3, list_servers(3, [3])),
+        started(serving("observer", NEWER), observer_minutes) | conf(3, list_servers(3, [3])),
     )
     observer = found.peers[-1]
     assert (observer.problem is None, "restart the leader next" in "".join(observer.warnings)) == (is_next, is_next)
