@@ -106,9 +106,8 @@ class LaggingPeer:
     def __init__(self, size):
         self.tree, self.size, self.committed, self.zxids = DataTree(), size, 0, []
         self.tree.create("/a", b"", OPEN_ACL_LIST, 0, -1, 0, 0)
-        self.tree.watches.add_persistent(
-            "/a", Watcher(SimpleNamespace(calls=Counter(), turn=0, events=0)), recursive=True
-        )
+        self.watcher = Watcher(SimpleNamespace(calls=Counter(), turn=0, events=0))
+        self.tree.watches.add_persistent("/a", self.watcher, recursive=True)
         self.tree.slice_events = 1
         self.applier = Applier(self.tree, CommittedLog(10), Events())
         self.sliced_apply = SlicedApply(self.applier, self, 0)
@@ -170,7 +169,7 @@ def test_commits_that_arrive_do_not_make_a_large_transaction_block(after_a_pause
     peer.size = peer.tree.slice_write_nodes + 1
     peer.commit(1)
     large, peer.size = peer.committed, 0
-    while not (peer.applier.unfinished and peer.applier.unfinished.is_paused_for_events):
+    while peer.watcher.crowd.events < 10:
         peer.sliced_apply.run_slice()
     peer.commit(2 * PAUSED_COMMITS_MAX)
     assert large not in peer.zxids
@@ -187,15 +186,15 @@ def test_commits_that_arrive_do_not_make_a_long_read_block_after_a_pause():
     assert peer.zxids == [1]
 
 
-def test_backlog_of_a_long_read_is_applied_in_slices_while_commits_arrive():
-    peer = LaggingPeer(0)
+@pytest.mark.parametrize("size", [0, 2])
+def test_backlog_of_a_long_read_is_applied_in_slices_while_commits_arrive(size):
+    peer = LaggingPeer(size)
     peer.sliced_apply.begin(iter([False, True]).__next__)
     peer.commit(10 * DEFERRED_PER_SLICE)
-    while len(peer.zxids) < 10 * DEFERRED_PER_SLICE:
-        before = len(peer.zxids)
+    for slices in range(1, 10):
         peer.sliced_apply.run_slice()
         peer.commit(1)
-        assert 0 < len(peer.zxids) - before <= DEFERRED_PER_SLICE + 1
+        assert len(peer.zxids) == slices * DEFERRED_PER_SLICE
 
 
 @pytest.mark.parametrize("size", [0, 2])

@@ -261,7 +261,6 @@ class LongTxn:
         self.txn = txn
         self.touched: set[str] = set()
         self.applied: Applied | None = None
-        self.is_paused_for_events = False
         self.is_large = _is_large(tree, txn)
         self._tree = tree
         tree.whole = False
@@ -289,7 +288,6 @@ class LongTxn:
         finally:
             watches.batches = None
         if not is_complete:
-            self.is_paused_for_events = watches.events >= self._tree.slice_events
             watches.events = 0
             return False
         tree, zxid = self._tree, self.txn.header.zxid
