@@ -22,6 +22,7 @@ from ops.ci.campaigns import PUBLIC_TESTS, ROOT
 from tests.compatibility.previous import plugin
 from tests.compatibility.previous.checkout import Checkout
 from tests.compatibility.previous.releases import find_previous_version, load_release
+from tests.kit.plugins.signals import reset_child_signals
 
 
 def run_tests(directory: Path, left_out: dict[str, str], arguments: list[str]) -> tuple[int, dict[str, str]]:
@@ -32,6 +33,7 @@ def run_tests(directory: Path, left_out: dict[str, str], arguments: list[str]) -
     command = [sys.executable, "-m", "pytest", "-p", "previous_plugin", "--continue-on-collection-errors", *arguments]
     # With CI set, a skipped test fails.
     environment = os.environ | {"CI": "1", "PYTHONPATH": f"{directory}{os.pathsep}{directory / 'transports'}"}
+    reset_child_signals()  # Up to 0.9.0, the tests failed if they inherited an ignored SIGHUP.
     code = subprocess.call(command, cwd=directory, env=environment)
     return code, dict(json.loads(line) for line in (directory / plugin.OUTCOMES).read_text("utf-8").splitlines())
 

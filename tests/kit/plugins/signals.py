@@ -15,6 +15,11 @@ _SENT_BY_TESTS = ("SIGHUP", "SIGQUIT", "SIGTERM", "SIGTSTP", "SIGUSR1", "SIGUSR2
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection():
     # This hook runs after xdist has started its workers, so they still inherit the protection of nohup.
+    reset_child_signals()
+
+
+def reset_child_signals():
+    """Make the processes that this one starts from now on get the default signal actions."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # Tests also send SIGINT to their own process.
     if hasattr(signal, "pthread_sigmask"):  # Windows has neither masks nor most of these signals.
