@@ -7,13 +7,16 @@ a voter that follows a peer which does not lead wastes seconds on dialling it, a
 import heapq
 import itertools
 import random
+from collections import defaultdict
 
 import pytest
 
 from tests.zab.election_world import World, members
 from trioquorum.wire.election import PeerState
+from trioquorum.zab.election import Election
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.resend_backoff import ROUND_MS_MIN
+from trioquorum.zab.retry_policy import EXTRA_SETTLE_MS_FIRST, EXTRA_SETTLE_MS_MAX
 from trioquorum.zab.votes import ConnectAll, SendAgain, SendAll
 
 LIMIT_MS = 10_000
@@ -109,3 +112,18 @@ def test_votes_are_resent_within_the_cap_but_rounds_are_not_shortened(cap_ms, qu
         assert elapsed_ms == max(cap_ms, ROUND_MS_MIN)
         # Each SendAgain counts towards replacing a silent link, which a distant voter must have time to answer.
         assert link_checks == queue_idle
+
+
+@pytest.mark.parametrize("resend_ms_max", [200, 1000, 2000, 60_000])
+@pytest.mark.parametrize("extra_ms", [EXTRA_SETTLE_MS_FIRST, EXTRA_SETTLE_MS_MAX])
+@pytest.mark.parametrize("delay_ms", [1, 40, 150])
+def test_longer_wait_for_a_better_vote_ends_although_a_voter_abandons_every_round(delay_ms, extra_ms, resend_ms_max):
+    """Voter 3 has withdrawn, and has the newest history, so it votes for nobody."""
+    world = World(QuorumConfig(members([1, 2, 3])))
+    world.zxids[3] = 5
+    for sid in (1, 2, 3):
+        world.machines[sid] = Election(sid, world.config, resend_ms_max=resend_ms_max)
+        world.machines[sid].extra_settle_ms = extra_ms
+    world.look = lambda sid: World.look(world, sid, withdrawn=sid == 3)
+    elect(world, {1: 0, 2: 0, 3: 0}, defaultdict(lambda: delay_ms))
+    assert [world.machines[sid].state for sid in (1, 2)] == [PeerState.FOLLOWING, PeerState.LEADING]
