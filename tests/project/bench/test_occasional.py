@@ -112,6 +112,6 @@ async def test_cpu_time_is_finer_than_a_clock_tick():
                 job = Job(ports=[port], pids=[sleeper.pid], root="/r", mix={"get": 1}, connections=1, depth=1)
                 job.warm_up_s, job.measure_s = 0, 0.3
                 outcome = await trio.to_thread.run_sync(generate.load, job)
-            assert 0 < outcome.cpu_s[0] <= machine.cpu_s(sleeper.pid) - before_s
+            assert 0 < outcome.cpu_s[0] <= round(machine.cpu_s(sleeper.pid) - before_s, 6)  # It reports microseconds.
         finally:
             sleeper.kill()
