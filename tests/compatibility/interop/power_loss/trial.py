@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import os
 import random
 import re
 import shutil
@@ -113,10 +114,21 @@ class Trial:
     def _has_ambiguous_hole(self, n):
         """Return True if server ``n`` has reported a hole that it need not recognize as an unfinished flush."""
         log = self.servers.log(n)
-        offsets = re.findall(r"no valid record at offset (\d+)", log)
-        has_evidence = any(-int(at) % SECTOR_BYTES >= RECORD_HEADER_BYTES for at in offsets)
-        is_blocked = TORN_FLUSH_TEXT in log and "damage_repaired" not in log
-        return is_blocked and not has_evidence and "forceSync" not in self.servers.settings
+        if TORN_FLUSH_TEXT not in log or "damage_repaired" in log or "forceSync" in self.servers.settings:
+            return False
+        holes = re.findall(r"(log\.[0-9a-f]+) is damaged: no valid record at offset (\d+)", log)
+        return not any(self._has_stale_sector(n, name, int(at)) for name, at in holes)
+
+    def _has_stale_sector(self, n, name, at):
+        """Return True if the log ``name`` has the evidence of an unfinished flush at offset ``at``.
+
+        The evidence is a sector that ends with zeros where a record's header should be (``storage/torn_flush.py``).
+        If the disk wrote that sector and left out a later one, the hole looks like a lost block.
+        """
+        disk = 1 if self.servers.kind == "split" else n
+        with (self.servers.data(disk) / "version-2" / name).open("rb") as file:
+            rest_of_sector = os.pread(file.fileno(), -at % SECTOR_BYTES, at)
+        return len(rest_of_sector) >= RECORD_HEADER_BYTES and not any(rest_of_sector)
 
     def _truncate_as_advised(self, n):
         command = [self.options.program, "log", "verify", self.servers.data(n)]
