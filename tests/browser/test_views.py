@@ -253,8 +253,8 @@ def test_chart_cursor_is_synchronized(opened: Watched) -> None:
         expect(page.locator(".chart", has_text=title).locator(".readout").first).to_have_text(when)
     page.keyboard.press("Escape")
     expect(page.locator(".chart", has_text="Sessions").locator(".readout")).not_to_have_text(when)
-    label = page.locator(".chart", has_text="Sessions").locator("canvas").get_attribute("aria-label") or ""
-    assert re.search(r"peer 1: \d+, peer 2: \d+, peer 3: \d+", label)
+    canvas = page.locator(".chart", has_text="Sessions").locator("canvas")
+    expect(canvas).to_have_attribute("aria-label", re.compile(r"peer 1: \d+, peer 2: \d+, peer 3: \d+"))
     dashes = page.eval_on_selector_all(
         ".chart-key path", "(all) => all.map((it) => it.getAttribute('stroke-dasharray'))"
     )
