@@ -1,6 +1,0 @@
-"""An alias of ``python -m bench fresh-servers``."""
-
-from bench.__main__ import run_alias
-
-if __name__ == "__main__":
-    run_alias("fresh-servers")
