@@ -96,6 +96,8 @@ class Session:
     receives the tree before each write request, and may change it, as another client would.
     """
 
+    has_who_am_i = True
+
     def __init__(self, tree, user, chroot="", *, fail_after=0, error=Code.SESSIONEXPIRED, before_write=None):
         self.tree = {
             path: node._replace(cversion=node.cversion or len(children_of(tree, path))) for path, node in tree.items()
@@ -131,7 +133,9 @@ class Session:
 
     def _read(self, op, body):
         if op is Op.WHO_AM_I:
-            scheme, name = self.user.identity.split(":")[:2]
+            if not self.has_who_am_i:
+                raise RequestFailed(Code.UNIMPLEMENTED)
+            scheme, _, name = self.user.identity.partition(":")
             return wire.WhoAmIResponse([wire.ClientInfo(scheme, name)]).encode()
         path = wire.PathRequest.decode_from(body, 0)[0].path
         if op is Op.SYNC:
@@ -216,7 +220,7 @@ class Session:
 
     # The commands
 
-    def undo(self, path, past, *, partial=False, knows_present=True):
+    def undo(self, path, past, *, partial=False, knows_present=True, acls=None):
         """Run ``undo`` to the tree ``past``. The history is read from files, so it hides nothing."""
 
         async def verified_tree(_client, top, at):
@@ -228,9 +232,10 @@ class Session:
             return SimpleNamespace(options=options, verified_tree=verified_tree, command=lambda *_: "undo")
 
         with patch.object(undo_command, "PastSource", source):
-            return self._run(undo_command.undo, path, "0x1", go=True, is_partial=partial, as_json=True)
+            options = {"is_partial": partial, "as_json": True} | _choose(undo_command, acls)
+            return self._run(undo_command.undo, path, "0x1", go=True, **options)
 
-    def import_(self, path, tree, *, partial=False, overwrite=False):
+    def import_(self, path, tree, *, partial=False, overwrite=False, acls=None):
         """Run ``import`` with an export of ``tree``."""
         znodes = []
         for each, inside in self._select(tree, path):
@@ -240,7 +245,8 @@ class Session:
             znodes.append(znode | ({"ttl_ms": TTL_MS} if node.kind == "ttl" else {}))
         file = json.dumps({"format": "znodes", "version": 1, "top": path, "znodes": znodes}).encode()
         with patch.object(subtrees, "_read_export", lambda _: file):
-            return self._run(subtrees.import_, "file", overwrite=overwrite, is_partial=partial, as_json=True)
+            options = {"is_partial": partial, "as_json": True} | _choose(subtrees, acls)
+            return self._run(subtrees.import_, "file", overwrite=overwrite, **options)
 
     def acl(self, path, recursive=True, **arguments):
         """Run ``acl``."""
@@ -288,6 +294,11 @@ _REQUESTS = {
     Op.SET_ACL: wire.SetAclRequest,
 }
 _END = wire.MultiHeader(-1, True, -1).encode()
+
+
+def _choose(command, acls):
+    """Return the option ``--acls``. The model also runs 0.10.0, which lacks it and always replaces ACLs."""
+    return {"acls": command.AclChoice(acls)} if acls and hasattr(command, "AclChoice") else {}
 
 
 def _header(op):

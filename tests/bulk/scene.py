@@ -99,6 +99,7 @@ def open_scene(directory):
         "quotas_enforced": True,
         "extended_types_enabled": True,
         "super_digest": digest_id(ROOT_LOGIN),
+        "auth": {"sasl_users": {"billing": "secret"}},
         "limits": {"client_frame_bytes_max": REQUEST_BYTES},
     }
     config = ServerConfig(

@@ -56,6 +56,7 @@ class Case(NamedTuple):
     command: str
     caller: str
     position: str
+    acls: str | None = "replace"
 
     def tree(self, *, now):
         """Return the current or the wanted tree, or None if the case is impossible."""
@@ -91,9 +92,9 @@ class Case(NamedTuple):
             return session.acl(path, **CHANGES[self.command])
         wanted, partial = self.tree(now=False), "--partial" in self.command
         if self.command.startswith("undo"):
-            return session.undo(path, wanted, partial=partial)
+            return session.undo(path, wanted, partial=partial, acls=self.acls)
         del wanted["/zookeeper"]
-        return session.import_(path, wanted, partial=partial, overwrite="--overwrite" in self.command)
+        return session.import_(path, wanted, partial=partial, overwrite="--overwrite" in self.command, acls=self.acls)
 
 
 RESTORES = ["undo", "undo --partial", "import", "import --partial", "import --overwrite"]

@@ -92,6 +92,23 @@ def test_undo_deletes_nothing_while_the_servers_refuse_new_data(scene, top):
     assert "disk space or memory" in result.stderr
 
 
+def test_undo_that_only_deletes_works_while_the_servers_refuse_new_data(scene, top):
+    async def build(client):
+        await client.set(top, b"")
+        zxid = client.last_zxid
+        await client.create(f"{top}/bad", acl=[*OPEN, Acl(31, "sasl", "billing")])
+        return zxid
+
+    zxid = scene.use(build)
+    service = scene.client_side.service
+    service.refuse_writes(True)
+    try:
+        result = scene.undo(top, zxid)
+    finally:
+        service.refuse_writes(False)
+    assert (result.exit_code, list(scene.state(top))) == (0, [""]), result.output
+
+
 def test_quota_applies_through_a_chroot(scene, top):
     scene.run("quota", top, "--hard", "--count", 3)
     file = json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": [{"path": "", "acl": ALL}, *FILLER]})
@@ -165,7 +182,8 @@ def test_undo_does_not_take_a_hidden_acl_for_an_unchanged_one(scene, top, change
     zxid, acl = scene.use(build)
     before = scene.state(top)
     admin = ("--admin", f"http://127.0.0.1:{scene.admin_port}")
-    result = scene.undo(top, zxid) if source == "files" else scene.run("undo", top, "--at", hex(zxid), "--go", *admin)
+    past = ("--data-dir", scene.directory) if source == "files" else admin
+    result = scene.run("undo", top, "--at", hex(zxid), "--go", "--acls", "replace", *past)
     if change == "none" or (change, source) == ("opened", "files"):
         assert result.exit_code == 0, result.output
         assert (scene.state(path)[""][0], scene.use(lambda client: client.get_acl(path))[0]) == (b"good", acl)

@@ -90,10 +90,10 @@ def test_undo_restores_subtree_and_is_reversible(server: tuple[str, Path], seed:
             return await essence(client, top)
 
     zxid, then, later = trio.run(live)
-    code, said = run(server, top, "--at", hex(zxid))
+    code, said = run(server, top, "--at", hex(zxid), "--acls", "replace")
     assert code == 0, said
     assert trio.run(now) == later, "without --go nothing is changed"
-    code, said = run(server, top, "--at", hex(zxid), "--go")
+    code, said = run(server, top, "--at", hex(zxid), "--go", "--acls", "replace")
     assert code == 0, said
     assert trio.run(now) == then
     back = re.search(r"--at (0x[0-9a-f]+) --go .*` takes it back", said)
@@ -101,7 +101,7 @@ def test_undo_restores_subtree_and_is_reversible(server: tuple[str, Path], seed:
         assert f"{top} is as it was" in said
     else:
         assert back is not None
-        code, said = run(server, top, "--at", back[1], "--go")
+        code, said = run(server, top, "--at", back[1], "--go", "--acls", "replace")
         assert code == 0, said
         assert trio.run(now) == later
 
@@ -144,12 +144,12 @@ def test_undo_without_permission_refuses_before_its_first_write(server: tuple[st
             return zxid
 
     zxid = hex(trio.run(live))
-    code, said = run(server, "/locked", "--at", zxid, "--go")
+    code, said = run(server, "/locked", "--at", zxid, "--go", "--acls", "replace")
     assert code == 6
     assert "/locked: not allowed: deleting its children needs the DELETE permission" in said
     assert "nothing was changed" in said
-    assert "would" not in run(server, "/locked", "--at", zxid)[1], "the dry run refuses too"
-    assert "would change /locked/acl" in run(server, "/locked/acl", "--at", zxid)[1]
+    assert "would" not in run(server, "/locked", "--at", zxid, "--acls", "replace")[1], "the dry run refuses too"
+    assert "would change /locked/acl" in run(server, "/locked/acl", "--at", zxid, "--acls", "replace")[1]
 
 
 def test_undo_below_deleted_parent_is_rejected(server: tuple[str, Path]) -> None:

@@ -166,7 +166,7 @@ def test_restrictive_acls_are_applied_last(scene, tmp_path, login, deleted):
     client.set(f"{top}/frozen", b"now")
     client.delete(top if deleted else f"{top}/frozen/leaf", recursive=True)
     (tmp_path / "auth").write_text(login)
-    result = scene.undo(top, at, *(["--auth-file", tmp_path / "auth"] if login else []))
+    result = scene.undo(top, at, "--acls", "replace", *(["--auth-file", tmp_path / "auth"] if login else []))
     assert result.exit_code == 0, result.output
     assert [client.get(f"{top}/frozen{rest}")[0] for rest in ("", "/leaf")] == [b"", b"then"]
     assert [client.get_acls(path)[0] for path in (top, f"{top}/frozen")] == [ANNS, ANNS]

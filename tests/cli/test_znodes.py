@@ -111,7 +111,7 @@ def test_import_probes_permissions_acls_and_sizes_on_every_kind_of_server(ask):
     def load(*nodes, overwrite=False):
         nodes = [{"acl": ["world:anyone:r"]} | each for each in ({"path": "", "sequence": 5}, *nodes)]
         file = json.dumps({"format": "znodes", "version": 1, "top": "/a", "znodes": nodes})
-        return ask("import", "-", *["--overwrite"] * overwrite, sent=file)
+        return ask("import", "-", *["--overwrite", "--acls", "replace"] * overwrite, sent=file)
 
     assert "reject the ACL of /a/b" in load({"path": "/b", "acl": ["ip:nowhere:r"]}).stderr
     assert "jute.maxbuffer" in load({"path": "/b", "text": "x" * (2 << 20)}).stderr
