@@ -10,7 +10,8 @@ import trio
 
 from tests.kit.raw_clients import REPLY, buffer, connect_frame, request, text
 from trioquorum.net.framing import FrameSplitter
-from trioquorum.testing import LinkStream, MemoryEnsemble, dial_over
+from trioquorum.testing import MemoryEnsemble, dial_over
+from trioquorum.testing.network import LinkStream
 from trioquorum.transport import Address
 from trioquorum.wire.records import ConnectResponse, Op
 

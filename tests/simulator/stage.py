@@ -2,8 +2,8 @@
 
 from trioquorum.events import Established, Event, PeerStarted, PhaseChanged, Proposed, StateChanged
 from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
-from trioquorum.testing import Safety
 from trioquorum.testing.network import OBSERVER_MASTER_PORT, QUORUM_PORT
+from trioquorum.testing.safety import Safety
 from trioquorum.wire.quorum import PacketType as P, QuorumPacket, encode_ack_epoch, encode_packets
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import ErrorTxn, Txn, TxnHeader

@@ -9,8 +9,9 @@ from trio.testing import MockClock
 from trioquorum.config import Settings
 from trioquorum.events import Established
 from trioquorum.invariants import InvariantViolation
-from trioquorum.testing import MemoryEnsemble, Safety, open_ensemble
+from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.peer import PerfectOracle
+from trioquorum.testing.safety import Safety
 from trioquorum_transports.memory import MemoryNetwork
 
 

@@ -28,7 +28,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
 from trioquorum.storage.database import Database
 from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.testing import Safety
+from trioquorum.testing.safety import Safety
 from trioquorum.testing.safety.checker import COMMITS_PER_CHECK, Replies, Sessions
 from trioquorum.testing.safety.history import DeliveryChecker
 from trioquorum.testing.safety.terms import Roles
