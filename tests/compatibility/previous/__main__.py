@@ -5,7 +5,7 @@ it. The tests of the previous release, taken from git, check what its users coul
 guides are that release's too. Cases marked nightly do not run, and internals.py states which tests are left out.
 
 Every failure is a regression, unless releases.toml gives a reason for it. Exits with 1 if there is one.
-If a test itself is wrong, correct it in VERSION.patch, so that its other checks still run.
+If a test itself is wrong, or needs an upgrade step, change it in VERSION.patch, so that its other checks still run.
 """
 
 import argparse
@@ -22,7 +22,6 @@ from ops.ci.campaigns import PUBLIC_TESTS, ROOT
 from tests.compatibility.previous import plugin
 from tests.compatibility.previous.checkout import Checkout
 from tests.compatibility.previous.releases import find_previous_version, load_release
-from tests.kit.plugins.signals import reset_child_signals
 
 
 def run_tests(directory: Path, left_out: dict[str, str], arguments: list[str]) -> tuple[int, dict[str, str]]:
@@ -33,7 +32,6 @@ def run_tests(directory: Path, left_out: dict[str, str], arguments: list[str]) -
     command = [sys.executable, "-m", "pytest", "-p", "previous_plugin", "--continue-on-collection-errors", *arguments]
     # With CI set, a skipped test fails.
     environment = os.environ | {"CI": "1", "PYTHONPATH": f"{directory}{os.pathsep}{directory / 'transports'}"}
-    reset_child_signals()  # Up to 0.9.0, the tests failed if they inherited an ignored SIGHUP.
     code = subprocess.call(command, cwd=directory, env=environment)
     return code, dict(json.loads(line) for line in (directory / plugin.OUTCOMES).read_text("utf-8").splitlines())
 

@@ -30,9 +30,9 @@ class Checkout:
         self._moved = {_module_of(old): _module_of(new) for _, old, new in rows}
 
     def correct_tests(self, version: str) -> None:
-        """Apply ``VERSION.patch``, if the release has one. It corrects faults of the tests, never of the product."""
+        """Apply ``VERSION.patch``, if the release has one. It corrects the tests, and applies the upgrade steps."""
         if (patch := Path(__file__).with_name(f"{version}.patch")).exists():
-            _git("-C", str(self.directory), "apply", "--include=tests/*", str(patch))
+            _git("-C", str(self.directory), "apply", "--unidiff-zero", "--include=tests/*", str(patch))
 
     def find_internal_tests(self, paths: list[str]) -> dict[str, str]:
         """Return the ids of the tests below ``paths`` that reach into internals, each with one name that it uses."""
