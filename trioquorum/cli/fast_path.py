@@ -1,6 +1,6 @@
 """Parses plain command lines without building a Typer command.
 
-Since version 0.29, Typer imports pydantic to build any command. That adds a third to a short command's CPU time, and
+Since version 0.29, Typer imports pydantic to build any command. That adds 45 % to the instructions of ``ls``, and
 9 MiB to a server's memory. This module reads the same annotations, and accepts only command lines that are valid and
 have one obvious meaning. It reports no errors: help, unusual syntax, invalid values and Typer features that it does not
 know are all left to Typer. ``tests/cli/test_fast_path.py`` compares the two parsers on every command.
