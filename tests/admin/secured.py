@@ -67,11 +67,12 @@ async def secured_server(folder, trusting=None, *, token="", host="127.0.0.1", *
 
     def read(event):
         server.events.append(event)
-        if isinstance(event, ClientsListening) and event.address.startswith("tcp"):
+        if isinstance(event, ClientsListening) and event.address.startswith(first_scheme):
             server.hosts = f"127.0.0.1:{Address.parse(event.address).port}"
             listening.set()
 
     config = structs.replace(standalone(folder / "data", Address("tcp", "127.0.0.1", 0)), **settings)
+    first_scheme = config.client_addresses[0].scheme
     admin = build_admin_settings(config, url=f"{'https' if trusting else 'http'}://{host}:{port}", token=token)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve, config, Events(read), admin)  # noqa: ASYNC113 - the next line waits

@@ -67,6 +67,7 @@ class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
     ``token``, if not empty, is required for everything except static files and health probes. ``origins`` are the other
     origins (``http://host:port``) whose pages may use this port. ``hosts`` are additional accepted values of the Host
     header. With ``others_get_numbers`` and no token, remote clients may use only the paths in ``access.ANY_HOST``.
+    Unless ``trusts_local`` is set, a local client needs a certificate for the words that reveal sessions or znodes.
 
     Election events are stored in ``past_file``, by default in the data directory. If the port is in use, the server
     runs without it and retries, unless it is ``needed``. With ``tls``, the port speaks only HTTPS.
@@ -80,6 +81,7 @@ class AdminSettings(msgspec.Struct, frozen=True, kw_only=True):
     past_file: Path | None = None
     needed: bool = False
     others_get_numbers: bool = False
+    trusts_local: bool = True
     tls: TlsSettings | None = None
     limits: AdminLimits = AdminLimits()
 
@@ -132,8 +134,15 @@ def build_admin_settings(
         hosts=frozenset({parse_host(each) for each in known | proxies} | {encode_host(host)}),
         needed=needed,
         others_get_numbers=bool(place) and not token,
+        trusts_local=bool(token) or not requires_certificates(config),
         tls=admin_tls(url, config.tls, config.peer_tls),
     )
+
+
+def requires_certificates(config: ServerConfig) -> bool:
+    """Return whether every client port of the server admits only clients with a certificate."""
+    schemes = {each.scheme for each in config.client_addresses} - {"admin"}
+    return config.tls is not None and config.tls.client_auth == "need" and schemes == {"tls"}
 
 
 def read_token(file: Path | None) -> str:
