@@ -2,6 +2,8 @@
 
     FOLLOWERINFO → LEADERINFO → ACKEPOCH → history → NEWLEADER → ACK → UPTODATE
 
+A prospective leader may exchange PINGs with a voter between its ACKEPOCH and the history (``zab/promises.py``).
+
 ``peer/learner_master/handler.py`` moves the packets, and waits for the leader's steps (``zab/establishment.py``)
 between them. ``zab/learner.py`` is the other side.
 """
@@ -18,16 +20,17 @@ from trioquorum.zab.membership import MembershipState, is_initial_version, outra
 
 
 class LearnerHandshake:
-    """Tracks one link from the learner's first packet to UPTODATE. Each method advances ``stage`` by one."""
+    """Tracks one link from the learner's first packet to UPTODATE. ``stage`` advances one step at a time."""
 
     def __init__(self) -> None:
         self.stage = Stage.CONNECTED
         self._initial_version = 0
+        self._is_pinged = False
 
     @property
     def expected(self) -> PacketType | None:
         """The reply that the learner owes, or None if it has to wait for the master or the handshake is over."""
-        return REPLIES.get(self.stage)
+        return PacketType.PING if self._is_pinged else REPLIES.get(self.stage)
 
     @property
     def history_sent(self) -> bool:
@@ -38,6 +41,12 @@ class LearnerHandshake:
         """Return LEADERINFO, which asks the learner to accept ``epoch``."""
         self._advance(Stage.PROMISING)
         return QuorumPacket(PacketType.LEADERINFO, epoch_start_zxid(epoch), body)
+
+    def request_confirmation(self) -> QuorumPacket:
+        """Return the PING that asks the learner to confirm its promise. Its reply does not advance ``stage``."""
+        invariant(self.stage is Stage.PROMISED, "only a promise is confirmed", stage=self.stage.name)
+        self._is_pinged = True
+        return QuorumPacket(PacketType.PING, -1)
 
     def end_history(self, membership: MembershipState, epoch: int, initial_version: int = 0) -> QuorumPacket:
         """Return NEWLEADER. It carries the pending configuration, if there is one.
@@ -65,7 +74,9 @@ class LearnerHandshake:
         expected, kinds = self.expected, [packet.type for packet in frame]
         if kinds != [expected]:
             raise PeerProtocolError(f"expected {'no packet' if expected is None else expected.name}, got {kinds}")
-        self.stage = Stage(self.stage + 1)
+        if not self._is_pinged:
+            self.stage = Stage(self.stage + 1)
+        self._is_pinged = False
         return frame[0]
 
     def _advance(self, stage: "Stage") -> None:

@@ -1,7 +1,8 @@
 """Bugs in how a new leader establishes its quorum: rules E, A and N (quorum-protocol §7, §11)."""
 
-from tests.bugs.checkers import ModelChecker, Simulator
+from tests.bugs.checkers import FailingTest, ModelChecker, Simulator
 from tests.bugs.planting import Bug, edit, prepend
+from tests.peer.leader.test_forgotten_promise import test_lost_disk_establishes_no_second_leader as forgotten_promise
 
 AGREEMENT = "zab.handshake:EpochAgreement"
 ACCEPT_EPOCH = "zab.learner:Learner._accept_epoch"
@@ -64,6 +65,17 @@ leader_writes_its_epoch_before_the_promises = Bug(
     edit(STEPS, "Step.AWAIT_PROMISES,", "Step.WRITE_CURRENT_EPOCH, Step.AWAIT_PROMISES,"),
     prepend(f"{AGREEMENT}.ack_epoch", "if sid == self._my_id: current_epoch, last_zxid = self._summary"),
     ModelChecker("new-term"),
+)
+
+promises_are_not_confirmed = Bug(
+    prepend("zab.promises:Promises.overlap", "return True"),
+    ModelChecker("five-forgotten-promise"),
+    FailingTest("epoch(CURRENT) == 1", forgotten_promise, dies_silently=True),
+)
+
+promise_is_confirmed_on_another_link = Bug(
+    prepend("zab.promises:Promises.record_connection", "return"),
+    ModelChecker("five-promise-given-twice", "second leader"),
 )
 
 second_connection_does_not_count_for_newleader = Bug(

@@ -61,6 +61,8 @@ class Replication:
     reconfiguration is enabled but was never used. ``refusals`` counts the TRUNCs that a learner refuses. Its second
     connection may reach the same leader in the same term, or in a later one.
 
+    Semicolons separate the actions in ``setup``, or commas if not even an instant step may come between them.
+
     With ``starts_empty``, the search starts before the first term instead, and peers without a transaction lead too.
     """
 
@@ -110,7 +112,8 @@ class ReplicationModel(Model):
             world.call(1, "on", "write")
             world.settle(EVERYTHING)
         for line in filter(None, self.bounds.setup.split(";")):
-            world.act(*parse_action(line.split()))
+            for action in line.split(","):
+                world.act(*parse_action(action.split()))
             world.settle(self.bounds.instant)
         assert not world.disabled
         world.budget = [*(getattr(self.bounds, name) for name in BUDGETS), int(bool(self.bounds.reconfig))]
@@ -454,16 +457,15 @@ class World:
         self.call(sid, "lose", fault)
 
     def _before_data_loss(self, sid):
-        """Returning from a data loss is assumed to outlast initLimit, so every discovery that it joined is over.
+        """In a first start, returning from a data loss is assumed to outlast initLimit, which ends a stalled term.
 
-        So is a term in which the other voters leave a proposal unacknowledged. Only the rule for an interrupted first
-        start depends on that, so the other searches do not assume it.
+        Only the rule for an interrupted first start depends on that, so the other searches do not assume it.
         """
         self.spend("lost_disks")
-        for other in self.model.ids:
+        for other in self.model.ids if self.model.bounds.starts_empty else ():
             if (sid, other) in self.up and not self.peer(other).role.serving:
                 self.call(other, "leave")
-            if self.model.bounds.starts_empty and self.peer(other).leads and not self._has_quorum_without(other, sid):
+            if self.peer(other).leads and not self._has_quorum_without(other, sid):
                 self.call(other, "leave")
 
     def _has_quorum_without(self, leader, sid):
