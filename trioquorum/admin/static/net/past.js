@@ -45,12 +45,23 @@ export async function askPastOfAll(admin, others, logins, question) {
   const sessions = [...new Set(nameless.map(({ session }) => session))];
   if (!sessions.length) return answer;
   const asked = { want: "clients", sessions };
+  const replies = [];
   await Promise.all(others.map(async (other) => {
     const late = new Promise((resolve) => setTimeout(resolve, OTHERS_MS));
     const said = await Promise.race([askPast(other, logins, asked).catch(() => null), late]);
-    for (const change of nameless) Object.assign(change, said?.rest.clients[change.session]);
+    replies.push(said?.rest);
   }));
+  for (const change of nameless) Object.assign(change, findWriter(change, replies));
   return answer;
+}
+
+/** The address and identities that a session had when it made `change` (`find_writer` in past/known_clients.py). */
+function findWriter({ session, zxid }, replies) {
+  const records = replies.flatMap((reply) => reply?.records?.[session] ?? []);
+  const earlier = records.filter(({ after }) => BigInt(after) < BigInt(zxid));
+  const found = earlier.sort((a, b) => Number(BigInt(a.after) - BigInt(b.after))).at(-1);
+  if (!found) return {};
+  return found.identities.length ? { client: found.client, identities: found.identities } : { client: found.client };
 }
 
 /** The response of the first peer that can prove it. If all have a gap in the changes, that of the first, with its notes. */
