@@ -135,6 +135,24 @@ def test_history_merges_client_info_from_all_peers(ensemble: Administered, tmp_p
         assert len([each for each in alone if "client" in each]) < 4
 
 
+def test_later_login_is_not_credited_with_earlier_writes(ensemble: Administered) -> None:
+    client = ensemble.client(2)
+    client.create("/credited")
+    for user in ("ann", "bob"):
+        client.add_auth("digest", f"{user}:x")
+        client.set("/credited", user.encode())
+    client.stop()
+    client.close()
+
+    def list_writers(order: tuple[int, ...]) -> list[list[str]]:
+        asked = [word for i in order for word in ("--admin", f"http://127.0.0.1:{ensemble.admin[i]}")]
+        return [sorted(each.get("identities", [])) for each in all_named(command(ensemble, "/credited", *asked))]
+
+    expected = [["digest:ann:x", "digest:bob:x"], ["digest:ann:x"], []]
+    for order in ((2,), (1, 2)):  # Only peer 2 knows the session.
+        wait_until("each write has its writer", lambda order=order: list_writers(order) == expected)
+
+
 @pytest.mark.long
 def test_hung_peer_does_not_block_history(ensemble: Administered, monkeypatch: pytest.MonkeyPatch) -> None:
     clients = [ensemble.client(2), ensemble.client(3)]
