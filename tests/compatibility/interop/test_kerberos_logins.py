@@ -398,19 +398,31 @@ def wait_for_renewal(principal, is_done):
     wait_until("the attempt ends", lambda: not find_keytab()._lock.locked())
 
 
-def test_cached_ticket_takes_precedence_over_the_keytab_with_a_warning(servers, kdc, account, caplog):
-    assert (log_in(servers.hosts), "KRB5CCNAME" in caplog.text) == ([account.principal], False)
+def test_ticket_of_another_principal_never_replaces_the_keytab(servers, kdc, account):
     kdc.kinit()
-    assert log_in(servers.hosts) == log_in(servers.hosts) == [CLIENT]
-    assert len(re.findall(f"ticket of {CLIENT}.*{account.keytab}.*KRB5CCNAME", caplog.text)) == 1
+    assert log_in(servers.hosts) == log_in(servers.hosts) == [account.principal]
     call("kdestroy")
     assert log_in(servers.hosts) == [account.principal]
 
 
-def test_kinit_selects_the_second_principal_of_a_keytab(servers, kdc, account, caplog):
+@pytest.mark.parametrize("has_foreign_ticket", [False, True])
+def test_process_keeps_its_principal_while_the_keytab_is_missing(servers, kdc, account, has_foreign_ticket):
+    if has_foreign_ticket:
+        kdc.kinit()
+    assert log_in(servers.hosts) == [account.principal]
+    account.keytab.unlink()
+    assert log_in(servers.hosts) == [account.principal]
+
+
+def test_expired_ticket_of_another_principal_does_not_hide_the_keytab(servers, kdc, account):
+    expire_ticket(kdc)
+    assert log_in(servers.hosts) == [account.principal]
+
+
+def test_kinit_selects_the_second_principal_of_a_keytab(servers, kdc, account):
     kdc.add_keytab(account.keytab.stem, second := f"second@{REALM}")
     call("kinit", "-kt", account.keytab, second)
-    assert (log_in(servers.hosts), "KRB5CCNAME" in caplog.text) == ([second], False)
+    assert log_in(servers.hosts) == [second]
 
 
 def test_new_client_follows_a_keytab_that_is_replaced_by_another_accounts(servers, kdc, account, monkeypatch, tmp_path):
@@ -592,15 +604,15 @@ def test_disabled_account_is_retried_after_seconds(servers, account):
     ("fault", "cause"),
     [
         ("missing keytab", r"the keytab \S+keytab has no usable key"),
-        ("expired foreign ticket", "hides the keytab.*kdestroy.*KRB5CCNAME"),
+        ("missing keytab beside a foreign ticket", r"the keytab \S+keytab has no usable key"),
         ("one name", "different principals"),
     ],
 )
 def test_client_names_why_its_keytab_gives_no_ticket(servers, kdc, account, fault, cause):
-    if fault == "missing keytab":
+    if fault.startswith("missing keytab"):
         account.keytab.unlink()
-    elif fault == "expired foreign ticket":
-        expire_ticket(kdc)
+    if fault.endswith("foreign ticket"):
+        kdc.kinit()
     with open_client(f"all.test:{servers.ports[1]}" if fault == "one name" else servers.hosts, wait=False) as client:
         wait_until("the client names the cause", lambda: re.search(cause, client.failure))
 

@@ -14,7 +14,9 @@ from trioquorum.wire.sasl import DigestClient, SaslClient
 class Kerberos(msgspec.Struct, frozen=True):
     """Pass ``sasl=Kerberos()`` to log in with the system's Kerberos ticket. Requires ``trioquorum[kerberos]``.
 
-    The ticket comes from ``kinit``, or else from the keytab that the environment variable ``KRB5_CLIENT_KTNAME`` names.
+    The ticket comes from ``kinit``. If the environment variable ``KRB5_CLIENT_KTNAME`` names a keytab, the client gets
+    its own tickets, and logs in only as a principal of that keytab.
+
     A server's principal is ``service/HOST``, where ``HOST`` is its name in the connect string. If all servers share one
     principal, pass that whole principal as ``service``, such as ``zookeeper/all@EXAMPLE.ORG``.
 
