@@ -151,6 +151,7 @@ OTHER_SETTINGS = {
     "no protection": """
         tick_time_ms init_limit_ticks sync_limit_ticks min_session_timeout_ms max_session_timeout_ms leader_serves
         keep_connections founding_wait_ms
+        trust_peer_network
         quorum_listen_on_all_ips local_sessions local_sessions_upgrading client_listen_backlog client_keep_alive
         client_processes read_only_enabled force_sync slow_flush_ms log_preallocate_bytes disk_reserve_bytes
         snapshot_log_bytes snapshot_size_factor snapshot_compression tree_digests trust_empty_data

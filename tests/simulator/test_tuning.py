@@ -12,6 +12,7 @@ SOCKETS = "it concerns real sockets or processes, which the fault tests with rea
 NOT_DRAWN = {
     "four_letter_words": "it restricts remote addresses, and simulated clients have none",
     "quorum_listen_on_all_ips": SOCKETS,
+    "trust_peer_network": SOCKETS,
     "client_listen_backlog": SOCKETS,
     "client_keep_alive": SOCKETS,
     "client_processes": SOCKETS,

@@ -214,7 +214,7 @@ def run_image_status(site):
     roles = site.wait_serving()
     for sid in site.members:
         file = site.config_file(sid)
-        if site.kind.uses_websocket:
+        if site.kind.uses_peers_toml:
             file = file.with_name("zoo.cfg")
             file.write_text(f"clientPortAddress={site.host(sid)}\nclientPort={site.port}\n")
         variables = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
@@ -274,7 +274,7 @@ def run_watch(site):
 @case("check")
 def run_check(site):
     sid = pick_server(site)
-    identity = ["--id", sid] if site.kind.uses_websocket else []
+    identity = ["--id", sid] if site.kind.uses_peers_toml else []
     warnings = json.loads(site.expect("check", site.config_file(sid), *identity, "--json"))["warnings"]
     is_warned = any("tolerate no failure" in each or "ends the quorum" in each for each in warnings)
     assert is_warned == (list_safe_voters(site) != site.kind.ids[: site.kind.voters] and site.kind.voters > 1), warnings
@@ -305,7 +305,7 @@ def run_takeover(site):
     kind = site.kind
     obstacles = {
         "lists no servers": kind.is_standalone,
-        "peers.toml": kind.uses_websocket,
+        "peers.toml": kind.uses_peers_toml,
         "does not answer": bool(site.down),
         "leaderServes": "leaderServes=no" in kind.lines,
         "listed with a TLS address": kind.has_tls_port,
@@ -319,7 +319,11 @@ def run_takeover(site):
 
 def take_backup(site, folder):
     """Take a backup. If the connect string is not enough, the command must say why, and the file must be."""
-    if site.kind.is_standalone or not site.kind.has_plain_port:
+    if "peer_sasl" in site.kind.peer_protection:
+        stolen = site.run("backup", folder, patience=1)
+        assert (stolen.exit_code != 0, "peers.toml" in stolen.output) == (True, True), stolen.output
+        site.expect("backup", folder, says="holds the tree", ensemble=site.config_file(pick_server(site)))
+    elif site.kind.is_standalone or not site.kind.has_plain_port:
         site.expect("backup", folder, code=2, says="standalone server is" if site.kind.is_standalone else "TLS")
         site.expect("backup", folder, says="holds the tree", ensemble=site.config_file(pick_server(site)))
     else:

@@ -87,11 +87,11 @@ class Deployment:
         return self.data_dir(sid).with_name("logs") if self.kind.has_log_dir else self.data_dir(sid)
 
     def config_file(self, sid):
-        return self.data_dir(sid).with_name("peers.toml" if self.kind.uses_websocket else "zoo.cfg")
+        return self.data_dir(sid).with_name("peers.toml" if self.kind.uses_peers_toml else "zoo.cfg")
 
     def load_config(self, sid):
         file = self.config_file(sid)
-        return load_peers_toml(file, sid, self.data_dir(sid)) if self.kind.uses_websocket else load_zoo_cfg(file)[0]
+        return load_peers_toml(file, sid, self.data_dir(sid)) if self.kind.uses_peers_toml else load_zoo_cfg(file)[0]
 
     def format_server_line(self, sid, *, is_observer=None, has_clients=True):
         """Return the line of a server in the form that the manual shows, with host and ports."""
@@ -104,7 +104,7 @@ class Deployment:
 
     def write_config(self, sid, observers=None):
         """Write the configuration of one server. ``observers`` replace those of the kind."""
-        if self.kind.uses_websocket:
+        if self.kind.uses_peers_toml:
             self._write_peers_toml(sid)
             return
         kind, file, host = self.kind, self.config_file(sid), self.host(sid)
@@ -142,9 +142,13 @@ class Deployment:
     def _write_peers_toml(self, sid):
         text = "[ensemble]\ntick_time_ms = 500\ninit_limit_ticks = 40\nsync_limit_ticks = 20\n"
         text += f'max_session_timeout_ms = 60000\nreconfig_enabled = true\nsuper_digest = "{SUPER_DIGEST}"\n'
+        text += self.kind.peer_protection
+        if self.kind.requires_login:
+            text += '[auth]\nrequired_schemes = ["sasl"]\nsasl_users = {alice = "secret"}\n'
         for each in self.kind.ids:
             host = self.host(each)
-            links = {"quorum": f"ws://{host}:{self.quorum_port}", "election": f"ws://{host}:{self.election_port}"}
+            url = f"{'ws' if self.kind.uses_websocket else 'tcp'}://{host}"
+            links = {"quorum": f"{url}:{self.quorum_port}", "election": f"{url}:{self.election_port}"}
             text += peer_table(
                 each, **links, client=f"tcp://{host}:{self.port}", admin=f"http://{host}:{self.admin_port}"
             )
@@ -178,8 +182,10 @@ class Deployment:
         if sid in self.kind.zookeepers:
             return [*launcher.java_command(file.parent, launcher.SERVER), str(file)]
         source = ["--config", file]
+        if self.kind.uses_peers_toml:
+            source = ["--peers", file, "--id", sid, "--data-dir", self.data_dir(sid)]
         if self.kind.uses_websocket:
-            source = ["--peers", file, "--id", sid, "--data-dir", self.data_dir(sid), "--link-token-file", self.token]
+            source += ["--link-token-file", self.token]
         return serve_command(*source, "--admin-token-file", self.token, program=PROGRAM)
 
     def kill(self, *ids):

@@ -20,6 +20,8 @@ class Kind:
     has_tls_port: bool = False
     requires_login: bool = False
     uses_websocket: bool = False
+    peer_protection: str = ""
+    """The lines of a ``peers.toml`` with users that protect its peer ports. They follow the keys of ``[ensemble]``."""
     lists_client_ports: bool = True
     has_dynamic_file: bool = False
     has_balancer: bool = False
@@ -29,9 +31,15 @@ class Kind:
     """The servers that run Apache ZooKeeper."""
 
     @property
+    def uses_peers_toml(self):
+        return self.uses_websocket or bool(self.peer_protection)
+
+    @property
     def ids(self):
         return list(range(1, self.voters + self.observers + 1))
 
+
+PEER_PASSWORD = '[peer_sasl]\nuser = "peer"\npassword = "secret"\nusers = {peer = "secret"}\n'
 
 KINDS = {
     "standalone": Kind(voters=1, down=(), is_standalone=True),
@@ -52,6 +60,8 @@ KINDS = {
     "plain-and-tls": Kind(has_tls_port=True),
     "required-login": Kind(requires_login=True),
     "websocket-token": Kind(uses_websocket=True),
+    "peer-password": Kind(requires_login=True, peer_protection=PEER_PASSWORD),
+    "trusted-peer-network": Kind(requires_login=True, peer_protection="trust_peer_network = true\n"),
     "no-client-ports": Kind(lists_client_ports=False),
     "dynamic-file": Kind(has_dynamic_file=True),
     "load-balancer": Kind(has_balancer=True),
@@ -83,6 +93,6 @@ SAME_SHAPE = {
     "on in every kind": "reconfig_enabled super_digest",
     "derived from the files": "config_version",
     "an option of serve, which the kind websocket-token passes": "links",
-    "crossed with the commands in tests/protections and tests/tools/takeover": "peer_tls peer_sasl",
+    "crossed with the commands in tests/protections and tests/tools/takeover": "peer_tls",
 }
 """The fields of ``ServerConfig`` and ``PeerSpec`` that need no kind of their own, by reason."""

@@ -23,6 +23,7 @@ key_file = "/etc/trioquorum/server.pem"
 trust_file = "/etc/trioquorum/clients-ca.pem"
 client_auth = "want"
 """
+PEER_SASL = '[peer_sasl]\nuser = "peer"\npassword = "example"\nusers = {peer = "example"}\n'
 CLIENT_CERTIFICATE = """
 new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc"
 $new -subj /CN=clients -addext keyUsage=critical,keyCertSign -keyout clients-ca.key -out clients-ca.pem
@@ -59,7 +60,7 @@ def block(page, part):
 
 def start_servers(machines):
     """Give all machines the same ``peers.toml``, but their own keytab and certificate, and start the servers."""
-    first, text = machines[0], TLS + block("passwords.md", "kerberos_keytab")
+    first, text = machines[0], TLS + PEER_SASL + block("passwords.md", "kerberos_keytab")
     (keytab,) = re.findall(r'kerberos_keytab = "(.*)"', text)
     for machine in machines:
         host = machine.address

@@ -39,7 +39,7 @@ def _build_manual_rows():
     (local,) = blocks("ops/docs/three-servers.md", "toml")
     (edit,) = re.findall(r"(?m)^sed -E '(.*)' peers\.toml", "".join(blocks("ops/docs/three-servers.md", "sh")))
     websocket = subprocess.check_output(["sed", "-E", edit], input=local, text=True)
-    plain = blocks("ops/docs/production.md", "toml")[0]
+    plain = blocks("ops/docs/production.md", "toml")[0].replace("PEER_PASSWORD", "example")
     tls_table, tls_line, *_ = blocks("ops/docs/tls.md", "toml")
     both = re.sub(r"(?m)^id = (\d)\n", lambda found: found[0] + tls_line.replace("0.1:", f"0.{found[1]}:"), plain)
     both += "\n" + re.sub(r"/etc/\S+\.pem", KEY_FILE, tls_table)

@@ -1,0 +1,122 @@
+"""A server whose clients log in does not start while its peer ports would let anybody copy all znodes."""
+
+import re
+import tomllib
+from itertools import product
+
+import pytest
+import trio
+from typer.testing import CliRunner
+
+import trioquorum
+from tests.kit.certificates import Authority
+from tests.kit.launcher import peer_table
+from trioquorum.cli import app
+from trioquorum.config import load_peers_toml
+from trioquorum.config.report import config_warnings
+from trioquorum.errors import ConfigError
+from trioquorum.peer.links.security import require_authentication
+from trioquorum.transport import Transports
+
+USERS = '[auth]\nsasl_users = {billing = "b"}\n'
+TLS = "[{}]\nkey_file = 'server.pem'\ntrust_file = '{}/ca.pem'\n"
+SASL = '[peer_sasl]\nuser = "peer"\npassword = "p"\nusers = {peer = "p"}\n'
+
+# The tables for clients, and whether they verify who a client is
+CLIENTS = {
+    "anonymous": ("", False),
+    "encrypted": (TLS.format("tls", "clients") + 'client_auth = "none"\n', False),
+    "optional login": (USERS, True),
+    "required login": (USERS + 'required_schemes = ["sasl"]\n', True),
+    "kerberos": ('[auth]\nkerberos_keytab = "keytab"\n', True),
+    "certificate": (TLS.format("tls", "clients"), True),
+    "optional certificate": (TLS.format("tls", "clients") + 'client_auth = "want"\n', True),
+}
+# The tables for peers, and whether they leave the peer ports open
+PEERS = {
+    "nothing": ("", True),
+    "first step of SASL": (SASL + "proves = false\nrequired = false\n", True),
+    "second step of SASL": (SASL + "required = false\n", True),
+    "SASL": (SASL, False),
+    "second step of TLS": (TLS.format("peer_tls", "peers") + "port_unification = true\n", True),
+    "TLS": (TLS.format("peer_tls", "peers"), False),
+    "the clients' CA": (TLS.format("peer_tls", "clients"), False),
+    "the clients' CA and SASL": (TLS.format("peer_tls", "clients") + SASL, False),
+}
+# The host of the peer ports, the keys of [ensemble], and whether a stranger can reach those ports
+NETWORKS = {
+    "loopback": ("127.0.0.1", "", False),
+    "address": ("10.0.0.1", "", True),
+    "name": ("zoo1", "", True),
+    "all interfaces": ("127.0.0.1", "quorum_listen_on_all_ips = true\n", True),
+    "trusted": ("10.0.0.1", "trust_peer_network = true\n", False),
+}
+
+
+@pytest.fixture
+def write_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("clients", "peers"):
+        (tmp_path / name).mkdir()
+        authority = Authority(tmp_path / name)
+        authority.file.replace(tmp_path / name / "ca.pem")
+
+    def write(tables, host="10.0.0.1", keys=""):
+        links = {"quorum": f"tcp://{host}:2888", "election": f"tcp://{host}:3888", "client": f"tcp://{host}:2181"}
+        (file := tmp_path / "peers.toml").write_text(f"[ensemble]\n{keys}{tables}{peer_table(1, **links)}")
+        return file
+
+    return write
+
+
+def find_refusal(config):
+    try:
+        trio.run(require_authentication, config, Transports(), [config.me.quorum, config.me.election])
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("network", NETWORKS)
+def test_users_need_protected_peer_ports(write_file, network):
+    host, keys, is_reachable = NETWORKS[network]
+    for clients, peers in product(CLIENTS, PEERS):
+        (client_tables, has_users), (peer_tables, is_open) = CLIENTS[clients], PEERS[peers]
+        config = load_peers_toml(write_file(client_tables + peer_tables, host, keys), 1)
+        has_way_around = peers == "nothing" or (peers == "the clients' CA" and "certificate" in clients)
+        refusal = find_refusal(config)
+        assert bool(refusal) == (is_reachable and has_users and has_way_around), (clients, peers)
+        assert not refusal or ("[peer_sasl]" in refusal and "trust_peer_network" in refusal)
+        is_warned = any("accept any connection" in each for each in config_warnings(config))
+        assert is_warned == (is_reachable and is_open), (clients, peers)
+
+
+@pytest.mark.realtime
+def test_check_prints_a_table_that_works_with_a_real_password(write_file):
+    def check(tables):
+        return CliRunner().invoke(app, ["check", str(write_file(USERS + tables))])
+
+    refused = check("")
+    table = re.search(r"(?ms)^\[peer_sasl\].*?\n\n", refused.stderr)[0]
+    assert (refused.exit_code != 0, set(tomllib.loads(table)["peer_sasl"])) == (True, {"user", "password", "users"})
+    assert (check(table).exit_code != 0, "placeholder" in check(table).stderr) == (True, True)
+    assert check(table.replace("PEER_PASSWORD", "random")).exit_code == 0
+
+
+@pytest.mark.parametrize("schemes", [["digest"], ["ip"], ["sasl", "digest"]])
+def test_scheme_that_admits_everybody_cannot_be_required(write_file, schemes):
+    with pytest.raises(ConfigError, match="remove required_schemes"):
+        load_peers_toml(write_file(f"{USERS}required_schemes = {schemes}\n{SASL}"), 1)
+
+
+@pytest.mark.parametrize("secret", [None, False, "a secret"])
+@pytest.mark.parametrize("network", NETWORKS)
+def test_cluster_needs_a_secret_off_loopback(tmp_path, network, secret):
+    """The members' port serves clients too, so trusting the network of the peers is no substitute."""
+    host, keys, _ = NETWORKS[network]
+    try:
+        trioquorum.cluster(host, [host, "127.0.0.2"], tmp_path, secret=secret, settings=tomllib.loads(keys))
+        refusal = ""
+    except ConfigError as error:
+        refusal = str(error)
+    assert ("secret=False" in refusal) == (secret is None and network != "loopback")
