@@ -27,7 +27,7 @@ from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.testing.retention_model import check_purged, replayed
 from trioquorum.testing.zookeeper import read_tree
-from trioquorum.tree.cleanup import is_sweepable
+from trioquorum.tree.cleanup import ends_with_ttl_child, is_sweepable
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.zxid import COUNTER_MAX
 
@@ -264,9 +264,12 @@ def _copy_tree(peer: MemoryPeer) -> DataTree:
 
 def _sweep(tree: DataTree, now_ms: int, unused_container_ms: int) -> set[str]:
     """Delete every znode that a leader may have swept from ``tree`` by ``now_ms``, and return their paths."""
-    swept = set()
+    swept, lost_ttl_child = set(), set()
     for path in sorted({*tree.containers, *tree.ttls}, reverse=True):  # Children come before their parents.
-        if is_sweepable(tree, path, now_ms, unused_container_ms):
+        is_due = is_sweepable(tree, path, now_ms, unused_container_ms)
+        if is_due or (path in lost_ttl_child and ends_with_ttl_child(tree, path)):
+            if path in tree.ttls:
+                lost_ttl_child.add(path.rpartition("/")[0])
             tree.delete(path, tree.last_zxid)
             swept.add(path)
     return swept

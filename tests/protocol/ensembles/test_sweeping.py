@@ -14,6 +14,7 @@ from trio.testing import MockClock
 
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import Client
+from trioquorum.client.recipes import Lock
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.config import ServerConfig, Settings
 from trioquorum.errors import Code, RequestFailed
@@ -210,3 +211,25 @@ async def test_standalone_server_sweeps(autojump_clock: MockClock) -> None:
         assert await there(client, "/ttl", "/unused") == ["/unused"]
         await trio.sleep(2)
         assert await there(client, "/unused") == []
+
+
+@pytest.mark.parametrize("change", ["data", "ACL", "nothing"])
+@pytest.mark.parametrize("child", ["lock", "expired TTL", "deleted TTL"])
+async def test_changed_container_ends_only_with_an_expired_ttl_child(
+    change: str, child: str, autojump_clock: MockClock
+) -> None:
+    async with open_ensemble(MemoryNetwork(), peers=1, settings=SETTINGS) as ensemble, ensemble.client() as client:
+        await container(client, "/path")
+        if change == "data":
+            await client.set("/path", b"balance")
+        elif change == "ACL":
+            await client.set_acl("/path", OPEN_ACL)
+        if child == "lock":
+            async with Lock(client, "/path"):
+                pass
+        else:
+            await mortal(client, "/path/touch", 1_000)
+        if child == "deleted TTL":
+            await client.delete("/path/touch")
+        await trio.sleep(3 * INTERVAL_S)
+        assert bool(await there(client, "/path")) == (change != "nothing" and child != "expired TTL")
