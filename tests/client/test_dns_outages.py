@@ -5,6 +5,7 @@ import socket
 import threading
 import time
 from collections import Counter
+from contextlib import nullcontext
 
 import anyio
 import pytest
@@ -12,7 +13,7 @@ import pytest
 import trioquorum
 from tests.client.kit import BACKENDS
 from tests.kit.launcher import WITHIN_S, free_ports
-from trioquorum.client import connect_tcp
+from trioquorum.client import State, connect_tcp
 from trioquorum.client.connecting import attempts, dns_srv, host_addresses, probes, servers
 from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
@@ -327,3 +328,33 @@ async def test_data_loss_is_noticed_although_every_lookup_is_slow(server, dns, m
         shared.core.last_zxid = 1 << 60  # The server refuses the client, as it does after a restore.
         shared.dialer.disconnect("the test moves the session")
         await wait_until(lambda: client.session not in (0, session))
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("owner", ["the same ensemble", "another ensemble"])
+def test_client_leaves_a_withdrawn_address_once_the_new_one_answers(server, dns, monkeypatch, owner, backend):
+    monkeypatch.setattr("trioquorum.client.connecting.dialer.ORIGIN_POLL_S", 0.01)
+    monkeypatch.setattr(host_addresses, "REFRESH_AGE_S", 0.01)
+    connect_address, ports, refused = anyio.connect_tcp, {HERE: server.port}, []
+
+    async def connect_if_moved(host, _port):
+        if host not in ports:
+            refused.append(host)
+            raise ConnectionRefusedError
+        return await connect_address(HERE, ports[host])
+
+    async def main(new_port):
+        states = []
+        async with connect_tcp(f"a.test:{server.port}", on_state=states.append) as client:
+            session, dns.address = client.session, ELSEWHERE
+            await wait_until(lambda: len(refused) >= 3)
+            assert states == [State.CONNECTED]
+            ports[ELSEWHERE] = new_port
+            await wait_until(lambda: len(states) > 1 and client.state is State.CONNECTED)
+            assert (client.session == session) == (owner == "the same ensemble")
+            await anyio.sleep(0.1)
+            assert states.count(State.CONNECTED) == 2
+
+    monkeypatch.setattr(anyio, "connect_tcp", connect_if_moved)
+    with nullcontext(server) if owner == "the same ensemble" else ZooKeeper() as moved:
+        anyio.run(main, moved.port, backend=backend)
