@@ -306,7 +306,7 @@ def test_persistent_watches_are_restored_with_set_watches2() -> None:
     list(core.feed(b"".join(reply_frame(xid, zxid=5) for xid in (1, 2, 3))))
     core.connection_lost()
     core.hello()
-    list(core.feed(welcome()))
+    assert list(core.feed(welcome())) == [StateChanged(State.CONNECTED), fired(None, "/p", "p"), fired(None, "/r", "r")]
     again = SetWatches2(5, ["/d"], [], [], ["/p"], ["/r"]).encode()
     assert sent(core) == [(Xid.SET_WATCHES, Op.SET_WATCHES2, again)]
 
