@@ -151,6 +151,8 @@ def test_handle_that_cannot_be_checked_is_refused_when_it_is_added():
 @pytest.mark.parametrize("is_checked", [True, False])
 @pytest.mark.parametrize("kind", LOCKS)
 async def test_retry_that_the_client_does_not_refuse(kind, is_checked, autojump_clock):
+    """After a non-blocking attempt, the default check ends with the client's refusals."""
+
     async def heal_later():
         await trio.sleep(30)
         network.heal_all()
@@ -161,7 +163,7 @@ async def test_retry_that_the_client_does_not_refuse(kind, is_checked, autojump_
         ensemble.client() as successor,
         trio.open_nursery() as nursery,
     ):
-        handle = await LOCKS[kind](recipes, holder).acquire()
+        handle = await LOCKS[kind](recipes, holder).acquire(blocking=False)
         network.cut("holder", "peer1")
         await LOCKS[kind](recipes, successor).acquire()
         await successor.set("/", b"new")

@@ -59,7 +59,8 @@ async def lines_of(*, audited: bool) -> list[str]:
             request(9, 14, part(2, text("/m") + NO_VERSION) + part(2, text("/none") + NO_VERSION) + END_OF_MULTI),
             request(10, 2, text("/none") + NO_VERSION),
             request(11, 1, b"\0"),
-            request(12, -11),
+            request(12, 14, part(13, text("/m") + NO_VERSION) + part(2, text("/checked") + NO_VERSION) + END_OF_MULTI),
+            request(13, -11),
         ):
             await client.send(frame)
             assert await client.reply() is not None
@@ -86,6 +87,7 @@ async def test_audit_log_records_writes_but_not_reads() -> None:
         f"{who}multiOperation\tresult=failure",
         f"{who}delete\tznode=/none\tresult=failure",
         f"{who}create\tresult=failure",
+        f"{who}delete\tznode=/checked\tresult=failure",
         "session=S\tuser=SERVER\toperation=ephemeralZNodeDeletionOnSessionCloseOrExpire\tznode=/e\tresult=success",
         "user=SERVER\toperation=serverStop\tresult=invoked",
     ]

@@ -131,6 +131,9 @@ class Transaction(AsyncOnly):
     def check_lock(self, handle: LockHandle) -> Self:
         """Add a check that ``handle`` still holds its lock, semaphore lease, leadership or partition item.
 
+        A holder's own writes carry this check by default. Add it in code that does not count as the holder, such as a
+        thread that the holder has started, or a call through another client.
+
         The servers apply the transaction only while the holder's znode exists, so it cannot overwrite the next holder's
         data, however late it arrives. If the znode is gone, ``commit`` raises ``SessionExpiredError``. After a retry,
         that error does not say whether an earlier attempt was applied.

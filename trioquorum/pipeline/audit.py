@@ -210,6 +210,9 @@ def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
         changes = [_change(kind, request) for kind, request in parts if kind in _OPERATION_NAMES]
     except PeerProtocolError:  # The write will fail.
         changes = [_Change(op)]
+    else:
+        if len(changes) == 1 and len(parts) > 1:  # A write under a lock, which the client sends after checks.
+            op = changes[0].op
     return _Write(client.session, client.auth, client.address, client.fence, op, changes)
 
 

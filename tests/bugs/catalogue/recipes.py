@@ -10,6 +10,7 @@ from trioquorum.client import blocking
 from trioquorum.testing import ZooKeeper
 
 OVERLAP = "a holder stops before the next one begins"
+OVERWRITE = "only the holder of a lock acts on it"
 
 
 def scenario(name, **options):
@@ -41,7 +42,21 @@ cache_keeps_children_deleted_while_disconnected = Bug(
     Simulator("a cache matches the tree", workloads=("watching",), seeds=12, safety_s=15.0),
 )
 
-cache_ignores_reconnections = Bug(prepend("client.recipes.caches:TreeCache._on_state", "return"), scenario("copies"))
+cache_ignores_reconnections = Bug(
+    prepend("client.recipes.caches:TreeCache._on_state", "return"),
+    prepend("client.recipes.caches:TreeCache._on_event", "if event.type is None: return"),
+    scenario("copies"),
+)
+
+write_does_not_check_its_lock = Bug(
+    prepend("client.leases.record:find_fences", "return []"),
+    Simulator(OVERWRITE, workloads=("fencing",), seeds=6, safety_s=20.0, control=True),
+)
+
+fence_ends_with_the_refusals = Bug(
+    edit("client.leases.record:Scope.has_fences", "return True", "pass"),
+    Simulator(OVERWRITE, workloads=("fencing",), seeds=6, safety_s=20.0),
+)
 
 holder_continues_until_a_server_reports_the_expiry = Bug(  # It cannot reach any server.
     edit("client.recipes.places:held", "async with while_held(place):", "if True:"),

@@ -6,6 +6,7 @@ from typing import Final
 
 from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 from trioquorum.simulator.workloads.contention import Contention
+from trioquorum.simulator.workloads.fencing import Fencing
 from trioquorum.simulator.workloads.holding import Holding
 from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.pipelining import Pipelining
@@ -34,6 +35,7 @@ _EXTRA_WORKLOADS: Final = (
     Contention,
     Pipelining,
     Holding,
+    Fencing,
 )
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -47,6 +49,7 @@ __all__ = [
     "Bank",
     "Contention",
     "Ephemerals",
+    "Fencing",
     "Holding",
     "LargeMulti",
     "Lock",
