@@ -206,8 +206,10 @@ async def test_invalid_leader_packets_are_rejected(autojump_clock: MockClock) ->
         await visit(INFO)
 
 
-async def test_copy_has_the_cluster_id_of_its_source(autojump_clock: MockClock) -> None:
+async def test_copy_has_the_cluster_id_and_the_gaps_of_its_source(autojump_clock: MockClock) -> None:
     network = MemoryNetwork()
     async with open_ensemble(network) as ensemble:
         await ensemble.wait_serving()
-        assert (await copy(ensemble, network)).cluster_id == ensemble.peers[1].database.origin.cluster_id != 0
+        copied, origin = await copy(ensemble, network), ensemble.peers[1].database.origin
+        assert copied.cluster_id == origin.cluster_id != 0
+        assert copied.gaps == origin.gaps != ()

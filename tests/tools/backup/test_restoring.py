@@ -175,8 +175,39 @@ def test_rotation_removes_backups_of_the_same_ensemble_that_record_no_cluster_id
 
 
 @pytest.mark.slow
-def test_rotation_keeps_the_new_backup_when_the_clock_was_set_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keep", [1, 2])
+def test_backup_from_the_future_displaces_no_other(tmp_path: Path, keep: int) -> None:
     source, shelf = lay_out(NEWEST, tmp_path / "a"), tmp_path / "backups"
     assert run("backup", shelf / "29990101T000000.000Z", "--data-dir", source)[0] == 0
-    assert run("backup", shelf, "--data-dir", source, "--keep", 1)[0] == 0
-    assert [folder.name < "2999" for folder in shelf.iterdir()] == [True]
+    for _ in range(3):
+        code, _, err = run("backup", shelf, "--data-dir", source, "--keep", keep)
+        assert (code, "dated in the future" in err) == (0, True)
+    assert [folder.name < "2999" for folder in sorted(shelf.iterdir())] == [True] * keep + [False]
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+@pytest.mark.parametrize("has_lost_writes", [True, False])
+def test_rotation_keeps_the_last_backup_before_each_rollback(tmp_path: Path, has_lost_writes: bool) -> None:
+    data_dir, shelf = tmp_path / "data", tmp_path / "backups"
+
+    def write() -> int:
+        with Server(data_dir, "127.0.0.1:0") as server, Client(server.hosts) as client:
+            return client.set("/", b"").mzxid
+
+    def back_up() -> Path:
+        code, _, err = run("backup", shelf, "--data-dir", data_dir, "--keep", 1)
+        assert code == 0, err
+        return max(shelf.iterdir())
+
+    precious = []
+    for _ in range(2):
+        earlier = write()
+        precious.append(back_up())
+        later = write()
+        write()
+        assert run("log", "truncate", data_dir, "--to", hex(earlier if has_lost_writes else later))[0] == 0
+        write()
+        back_up()
+    newest = back_up()
+    assert sorted(shelf.iterdir()) == [*precious, newest]
