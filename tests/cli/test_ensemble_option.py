@@ -156,18 +156,22 @@ def test_quotas_are_set_listed_and_removed(server):
         return run("quota", *words, "-E", server.hosts)
 
     server.client.create("/team/a/x", b"12345", makepath=True)
-    assert quota("/team/a", "--count", 10).exit_code == quota("/team/a", "--bytes", 99, "--hard").exit_code == 0
+    refused = quota("/team/a", "--bytes", 99, "--hard")
+    assert (refused.exit_code, "enforceQuota=true" in refused.stderr) == (2, True)
+    assert server.client.get_children("/zookeeper/quota") == []
+    assert quota("/team/a", "--count", 10).exit_code == quota("/team/a", "--bytes", 99).exit_code == 0
     assert json.loads(quota("--json").stdout) == {
         "path": "/team/a",
         "count": 2,
         "count_limit": 10,
         "count_hard_limit": None,
         "bytes": 5,
-        "bytes_limit": None,
-        "bytes_hard_limit": 99,
+        "bytes_limit": 99,
+        "bytes_hard_limit": None,
     }
     assert [quota(path, "--count", 1).exit_code for path in ("/team", "/team/a/x", "/", "/missing")] == [2, 2, 2, 5]
     assert [quota("/team/a", "--delete").exit_code for _ in range(2)] == [0, 5]
+    assert [quota("/team/a", "--count", limit).exit_code for limit in (5, -1, -1)] == [0, 0, 0]
     assert server.client.get_children("/zookeeper/quota") == []
 
 

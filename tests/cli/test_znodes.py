@@ -127,6 +127,23 @@ def test_import_probes_permissions_acls_and_sizes_on_every_kind_of_server(ask):
     assert ask("tree", "/a", "--data").stdout == "/a\n  b  old\n"
 
 
+@pytest.mark.slow
+def test_hard_quota_is_enforced_or_cannot_be_set(place, request):
+    def ask(*words):
+        return CliRunner().invoke(cli.app, [*words, "--hosts", place.hosts])
+
+    assert ask("create", "/tenant").exit_code == 0
+    result = ask("quota", "/tenant", "--count", "1", "--hard")
+    if request.node.callspec.params["place"] == "java":  # Its zoo.cfg lacks enforceQuota.
+        assert (result.exit_code, "enforceQuota=true" in result.stderr) == (2, True)
+    else:
+        assert result.exit_code == 0, result.output
+        assert "quota" in ask("create", "/tenant/a").stderr
+        assert ask("quota", "/tenant", "--delete").exit_code == 0
+    assert ask("ls", "/zookeeper/quota").stdout == ""
+    assert ask("delete", "/tenant").exit_code == 0
+
+
 def test_shell_completion_of_commands_options_and_paths(ask, place, request):
     assert ask("create", "/colour").exit_code == 0
     hosts = f"{place.hosts}/{abs(hash(request.node.name))}"

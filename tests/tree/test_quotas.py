@@ -282,17 +282,38 @@ def test_quota_check_order_in_create_and_set_data() -> None:
 @pytest.mark.parametrize("first", [3, 40])
 @pytest.mark.parametrize("growth", [0, 40, 41])
 def test_quota_check_in_multi_uses_pending_data(first: int, growth: int) -> None:
-    """A part is checked against the data that earlier parts set, but the growth of several parts is not
-    summed (§15).
-    """
+    """A part is checked against the data that earlier parts set (§15)."""
     scene = Scene()
     scene.create("/jobs")
     scene.quota("/jobs", b"count=-1,bytes=-1=;byteHardLimit=40")
-    path, fits = "/jobs/next", growth <= 40
+    path, fits = "/jobs/next", first + growth <= 40
     request = multi((Op.CREATE, create(path, bytes(first))), (Op.SET_DATA, set_data(path, bytes(first + growth))))
     assert codes(scene.server.prepare(scene.client, Op.MULTI, request).record) == [1, 1 if fits else Code.QUOTAEXCEEDED]
     assert scene.stats("/jobs") == b"count=1,bytes=0"
     assert bool(scene.server.prep.checks.pending.proposed(path)) is fits
+
+
+@settings(max_examples=200, derandomize=True, deadline=None)
+@given(st.lists(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(-1, 9)), min_size=1, max_size=6), max_size=4))
+def test_multi_counts_its_earlier_operations(batches: list[list[tuple[str, int]]]) -> None:
+    """A multi succeeds exactly if the subtree is within its limits after each operation. The size −1 deletes."""
+    scene, sizes = Scene(), dict[str, int]()
+    scene.create("/q")
+    scene.quota("/q", b"count=-1,bytes=-1=;byteHardLimit=12;countHardLimit=3")
+    for batch in batches:
+        after, parts, fits = dict(sizes), [(Op.SET_DATA, set_data("/", b"outside the quota"))], True
+        for name, size in batch:
+            path = f"/q/{name}"
+            if size >= 0:
+                op, encode = (Op.SET_DATA, set_data) if name in after else (Op.CREATE, create)
+                parts.append((op, encode(path, bytes(size))))
+                after[name] = size
+            elif after.pop(name, None) is not None:
+                parts.append((Op.DELETE, at(path)))
+            fits = fits and len(after) < 3 and sum(after.values()) <= 12
+        scene.server.write(scene.client, Op.MULTI, multi(*parts))
+        sizes = after if fits else sizes
+        assert parse(scene.stats("/q")) == {"count": 1 + len(sizes), "bytes": sum(sizes.values())}
 
 
 def test_quota_rejection_is_error_transaction() -> None:

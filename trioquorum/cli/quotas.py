@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from trioquorum.bulk.preflight import NO_VERSION
 from trioquorum.cli import znodes
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.request_errors import ClientExit, exit_with
@@ -30,6 +31,9 @@ COLUMNS = {
 
 LIMIT_MAX: Final = 2**63 - 1
 
+PROBE_PATH: Final = f"{QUOTA}/trioquorum-enforcement-probe"
+"""The subject of the temporary quota. It is never created, and needs only the permission that every quota needs."""
+
 
 async def quota(
     context: CommandContext,
@@ -38,15 +42,14 @@ async def quota(
     size: Annotated[
         int | None, typer.Option("--bytes", help="Limit the size of the data; -1 removes it.", min=-1)
     ] = None,
-    hard: Annotated[
-        bool, typer.Option("--hard", help="Set hard limits, which reject writes if the servers enforce quotas.")
-    ] = False,
+    hard: Annotated[bool, typer.Option("--hard", help="Set hard limits, which reject writes.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Remove the quota.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one quota per line.")] = False,
 ) -> None:
     """Show, set or remove the quota of a subtree. Without options, list the quotas at, above and below it.
 
-    A soft limit only logs a warning when it is exceeded.
+    A soft limit only logs a warning when it is exceeded. A hard limit can be set only if the servers enforce quotas.
+    The command tests that with a temporary quota, about which the leader logs one warning.
     """
     client = context.client
     if client.chroot:
@@ -62,11 +65,18 @@ async def quota(
     await client.sync()
     related = [each for each in await _quota_paths(client) if is_below(each, path) or is_below(path, each)]
     if delete:
-        await _delete(client, path, related)
+        if path not in related:
+            exit_with(ClientExit.NO_ZNODE, f"{printable(path)} has no quota")
+        await _remove(client, path)
         return
     if limits:
-        await _set(client, path, limits, related)
-        related = [path]
+        await _check_subject(client, path, related)
+        if hard and max(limits.values()) >= 0 and not await _are_enforced(client):
+            raise ConfigError(
+                "the servers do not enforce hard quotas, so none was set; give every server quotas_enforced = true "
+                "(in a zoo.cfg: enforceQuota=true), or omit --hard to only log a warning"
+            )
+        related = [path] if await _set(client, path, limits) else []
     rows = [await _describe(client, each) for each in related]
     if as_json:
         for row in rows:
@@ -83,18 +93,44 @@ async def _quota_paths(client: Client) -> list[str]:
     return sorted(parent_of(each).removeprefix(QUOTA) for each in found if each.endswith(f"/{quotas.LIMITS}"))
 
 
-async def _set(client: Client, path: str, limits: dict[str, int], related: list[str]) -> None:
+async def _check_subject(client: Client, path: str, related: list[str]) -> None:
+    """Verify that ``path`` can have a quota. ``related`` are the paths with a quota at, above and below it."""
     if path == "/" or is_below(path, "/zookeeper"):
         raise ConfigError(f"{path} cannot have a quota")
     if await client.exists(path) is None:
         raise RequestFailed(Code.NONODE)
     if others := [each for each in related if each != path]:
         raise ConfigError(f"{others[0]} already has a quota, and quotas cannot be nested")
+
+
+async def _are_enforced(client: Client) -> bool:
+    """Return whether the leader rejects a write that exceeds a hard quota. No server reveals that setting."""
+    await _set(client, PROBE_PATH, {quotas.COUNT_HARD: 0})
+    try:
+        await client.sync()  # The leader counts only the quotas that it has applied.
+        await client.transaction().create(PROBE_PATH).check(PROBE_PATH, NO_VERSION).commit()
+    except RequestFailed as error:
+        if error.code not in (Code.QUOTAEXCEEDED, Code.BADVERSION):
+            raise
+        return error.code is Code.QUOTAEXCEEDED
+    finally:
+        await _remove(client, PROBE_PATH)
+    return False
+
+
+async def _set(client: Client, path: str, limits: dict[str, int]) -> bool:
+    """Change some limits of a quota. Return whether it still exists: a quota without any limit is removed."""
     folder = QUOTA + path
-    if related:
+    if await client.exists(f"{folder}/{quotas.LIMITS}"):
         data, stat = await client.get(f"{folder}/{quotas.LIMITS}")
-        await client.set(f"{folder}/{quotas.LIMITS}", quotas.render(quotas.parse(data) | limits), stat.version)
-        return
+        limits = quotas.parse(data) | limits
+        if max(limits.values()) < 0:
+            await _remove(client, path)
+            return False
+        await client.set(f"{folder}/{quotas.LIMITS}", quotas.render(limits), stat.version)
+        return True
+    if max(limits.values()) < 0:
+        return False
     missing, ancestor = [], folder
     while await client.exists(ancestor) is None:
         missing.append(ancestor)
@@ -104,11 +140,10 @@ async def _set(client: Client, path: str, limits: dict[str, int], related: list[
             batch.create(each)
         batch.create(f"{folder}/{quotas.LIMITS}", quotas.render(limits))
         batch.create(f"{folder}/{quotas.STATS}", quotas.render({quotas.COUNT: 0, quotas.BYTES: 0}))
+    return True
 
 
-async def _delete(client: Client, path: str, related: list[str]) -> None:
-    if path not in related:
-        exit_with(ClientExit.NO_ZNODE, f"{printable(path)} has no quota")
+async def _remove(client: Client, path: str) -> None:
     folder = QUOTA + path
     async with client.transaction() as batch:
         names = await client.get_children(folder)

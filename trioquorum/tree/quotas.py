@@ -54,6 +54,9 @@ class Usage(NamedTuple):
     size_bytes: int
 
 
+NO_USAGE: Final = Usage(0, 0)
+
+
 def parse(data: bytes | None) -> dict[str, int]:
     """Parse the data of a limits or stats node. An invalid number becomes −1, like a missing one."""
     found = {}
@@ -217,22 +220,22 @@ def _rewrite(nodes: NodeTable, path: str, stats: Node, numbers: Mapping[str, int
 # The leader's check before a write
 
 
-def excesses(nodes: NodeTable, quotas: set[str], path: str, count: int, size: int) -> list[Excess]:
-    """Return the limits that ``count`` more nodes and ``size`` more bytes at ``path`` would exceed.
+def excesses(nodes: NodeTable, subject: str, count: int, size: int, earlier: Usage) -> list[Excess]:
+    """Return the limits of the quota on ``subject`` that ``count`` more nodes and ``size`` more bytes would exceed.
 
-    A hard limit overrides a soft one. As in ZooKeeper, only applied writes count, so several writes in flight may
-    together exceed a limit.
+    A hard limit overrides a soft one. The usage consists of the applied writes, and of what the ``earlier`` operations
+    of the same multi add. As in ZooKeeper, several requests in flight may together exceed a limit.
     """
-    subject = nearest(quotas, path)
     limits_at, stats_at = f"{QUOTA}{subject}/{LIMITS}", f"{QUOTA}{subject}/{STATS}"
-    if subject is None or limits_at not in nodes or stats_at not in nodes:
+    if limits_at not in nodes or stats_at not in nodes:
         return []
     limits, stats = parse(nodes[limits_at].data), parse(nodes[stats_at].data)
     found = []
-    for kind, hard_kind, more in ((COUNT, COUNT_HARD, count), (BYTES, BYTES_HARD, size)):
+    kinds = ((COUNT, COUNT_HARD, earlier.nodes, count), (BYTES, BYTES_HARD, earlier.size_bytes, size))
+    for kind, hard_kind, added, more in kinds:
         soft, hard = limits.get(kind, NO_LIMIT), limits.get(hard_kind, NO_LIMIT)
         limit = hard if hard > NO_LIMIT else soft
-        would_be = stats.get(kind, NO_LIMIT) + more
+        would_be = stats.get(kind, NO_LIMIT) + added + more
         if more and NO_LIMIT < limit < would_be:
             found.append(Excess(subject, kind, hard > NO_LIMIT, limit, would_be))
     return found

@@ -62,7 +62,7 @@ async def test_hard_limits_are_enforced_on_every_peer(autojump_clock: MockClock)
 @pytest.mark.slow
 async def test_quota_warning_is_emitted_once_a_minute(autojump_clock: MockClock) -> None:
     """The rate limit applies per quota, for both kinds; no write is refused unless quotas are enforced."""
-    async with open_ensemble(MemoryNetwork(), peers=1) as ensemble:
+    async with open_ensemble(MemoryNetwork(), peers=1, settings=Settings(quotas_enforced=False)) as ensemble:
         await ensemble.wait_serving()
         async with ensemble.client() as client:
             for path in ("/a", "/b"):

@@ -186,7 +186,10 @@ class Drawing:
         reads = (Op.GET_DATA, Op.GET_CHILDREN)
         kinds = (*writes, Op.CREATE_TTL) if op == Op.MULTI else reads
         parts = b""
-        for _ in range(rng.choice((0, 1, 1, 2, 2, 3, 4, 5))):
+        count = rng.choice((0, 1, 1, 2, 2, 3, 4, 5))
+        if self._quotas and op == Op.MULTI:  # ZooKeeper's quotas ignore the earlier operations of a multi.
+            count = min(count, 1)
+        for _ in range(count):
             kind = rng.choice(kinds)
             if rng.random() < 0.02:
                 kind = rng.choice((*writes, *reads, Op.EXISTS, Op.SET_ACL, Op.SYNC))
