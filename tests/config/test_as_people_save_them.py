@@ -75,15 +75,20 @@ def test_comments_in_legacy_encoding_are_accepted(load: Load, encoding: str) -> 
     assert (server.tick_time_ms, warnings) == (1234, [])
 
 
-def test_latin_1_value_is_read_with_warning(load: Load) -> None:
-    server, warnings = load("oraclePath=/für\n".encode("latin-1"))
-    assert server.oracle_path == "/für"
-    assert warnings == [
-        (
-            "zoo.cfg:3: oraclePath has characters that are not UTF-8, read as Latin-1, as Java does; "
-            "save the file as UTF-8"
-        )
-    ]
+@pytest.mark.parametrize("line", ["oraclePath=/für", "sslQuorum\xa0=true"])
+def test_latin_1_entry_is_rejected(load: Load, line: str) -> None:
+    with pytest.raises(ConfigError, match=r"zoo.cfg:4: is not UTF-8 text; save the file as UTF-8"):
+        load(f"# für alle\n{line}\n".encode("latin-1"))
+
+
+@pytest.mark.parametrize("line", ['JVMFLAGS="-Dpassword=sécret"', "[ -f /für ] && . /für"])
+def test_latin_1_in_a_script_is_rejected_only_where_it_matters(load: Load, tmp_path: Path, line: str) -> None:
+    harmless = "# für alle\necho für\n"
+    (tmp_path / "java.env").write_bytes(harmless.encode("latin-1"))
+    assert load("")[1] == []
+    (tmp_path / "java.env").write_bytes(f"{harmless}{line}\n".encode("latin-1"))
+    with pytest.raises(ConfigError, match=r"java.env:3: is not UTF-8 text"):
+        load("")
 
 
 def test_utf_16_file_is_rejected(tmp_path: Path) -> None:
@@ -94,7 +99,7 @@ def test_utf_16_file_is_rejected(tmp_path: Path) -> None:
     }.items():
         file = tmp_path / name
         file.write_bytes("dataDir=/x\n".encode("utf-16"))
-        with pytest.raises(ConfigError, match=rf"{name}: is not UTF-8 text but UTF-16; save it as UTF-8"):
+        with pytest.raises(ConfigError, match=rf"{name}: has NUL bytes, as UTF-16 does; save it as UTF-8"):
             read(file)
 
 

@@ -436,10 +436,7 @@ def test_every_key_maps_to_existing_setting() -> None:
     ("line", "warning"),
     [
         ("maxClientCnxn=60", "maxClientCnxn is not a ZooKeeper key; did you mean maxClientCnxns?"),
-        (
-            "4lw.command.whitelist=*",
-            "4lw.command.whitelist is not a ZooKeeper key; did you mean 4lw.commands.whitelist?",
-        ),
+        ("4lw.cmds.whitelist=*", "4lw.cmds.whitelist is not a ZooKeeper key; did you mean 4lw.commands.whitelist?"),
         ("ticktime=1", "ticktime is not a ZooKeeper key; did you mean tickTime?"),
         ("color=blue", "color is not a ZooKeeper key; it has no effect"),
     ],

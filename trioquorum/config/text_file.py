@@ -1,14 +1,37 @@
-"""Reads configuration files, tolerating a byte-order mark and, for Java's formats, Latin-1."""
+"""Decodes the text files that users write. They are UTF-8, with or without a byte-order mark."""
 
-import codecs
 import re
 from pathlib import Path
 from typing import Final
 
 from trioquorum.errors import ConfigError
 
-_UTF_16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_UNDECODABLE: Final = "\N{REPLACEMENT CHARACTER}"
 _MY_ID: Final = re.compile(r"\+?([0-9]+)")
+
+
+def decode_text(data: bytes, source: object, *, has_comments: bool = False) -> str:
+    """Decode ``data``, which is from ``source``, and strip any byte-order mark.
+
+    If the format ``has_comments``, they may be in another encoding, such as Latin-1. Undecodable bytes are then
+    replaced, and the parser must pass each value to ``require_decoded``.
+
+    Raises:
+        ConfigError: the data is not UTF-8.
+    """
+    if b"\0" in data:
+        raise ConfigError(f"{source}: has NUL bytes, as UTF-16 does; save it as UTF-8")
+    try:
+        return data.decode("utf-8-sig", "replace" if has_comments else "strict")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise _not_utf_8(f"{source}:{line}") from None
+
+
+def require_decoded(text: str, where: str) -> None:
+    """Raise ``ConfigError`` if ``decode_text`` has replaced a part of ``text``, whose location is ``where``."""
+    if _UNDECODABLE in text:
+        raise _not_utf_8(where)
 
 
 def read_text(path: Path) -> str:
@@ -17,24 +40,21 @@ def read_text(path: Path) -> str:
     Raises:
         ConfigError: the file is missing, unreadable or not UTF-8.
     """
-    return _decode(_read(path), path)
+    return decode_text(_read(path), path)
 
 
-def read_java_text(path: Path) -> tuple[str, bool]:
-    """Read a file that Java decodes as Latin-1; return its text, and whether the Latin-1 fallback was used.
-
-    UTF-8 is tried first, because most such files are UTF-8 today and the others have non-ASCII text only in comments.
+def read_commented_text(path: Path) -> str:
+    """Read a UTF-8 file whose comments may be in any encoding. Its values must be passed to ``require_decoded``.
 
     Raises:
         ConfigError: the file is missing, unreadable or not text.
     """
-    data = _read(path)
-    try:
-        return _decode(data, path), False
-    except ConfigError:
-        if data.startswith(_UTF_16) or b"\0" in data:
-            raise
-        return data.decode("latin-1"), True
+    return decode_text(_read(path), path, has_comments=True)
+
+
+def read_java_text(path: Path) -> tuple[str]:
+    """Return the result of ``read_commented_text`` as a tuple."""
+    return (read_commented_text(path),)
 
 
 def read_my_id(data_dir: Path) -> int | None:
@@ -62,11 +82,5 @@ def _read(path: Path) -> bytes:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
 
 
-def _decode(data: bytes, path: Path) -> str:
-    try:
-        return data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        if data.startswith(_UTF_16):
-            raise ConfigError(f"{path}: is not UTF-8 text but UTF-16; save it as UTF-8") from None
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}:{line}: is not UTF-8 text; save the file as UTF-8") from None
+def _not_utf_8(where: str) -> ConfigError:
+    return ConfigError(f"{where}: is not UTF-8 text; save the file as UTF-8")

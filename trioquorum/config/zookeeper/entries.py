@@ -12,10 +12,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from trioquorum.config.text_file import read_java_text
+from trioquorum.config.text_file import read_commented_text
 from trioquorum.config.zookeeper import java_values as java, keys
 from trioquorum.config.zookeeper.java_options import java_options
-from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, reason_without_effect
+from trioquorum.config.zookeeper.keys import KEYS, PROTECTIONS, WITHOUT_EFFECT, reason_without_effect
+from trioquorum.config.zookeeper.near_misses import reject_misspelled_member, reject_near_miss
 from trioquorum.config.zookeeper.properties import (
     BOOLEANS,
     Entry,
@@ -214,6 +215,21 @@ _WITHOUT_PREFIX: Final = frozenset(
 _JVM_SECURITY_PREFIXES: Final = ("javax.net.ssl.", "jdk.tls.", "java.security.properties")
 _PREFIX_OPTIONAL: Final = frozenset(("fsync.warningthresholdms",))
 
+CRITICAL_KEYS: Final = (STRUCTURE - {"electionAlg", "initLimit", "syncLimit"}) | frozenset(
+    (*GUARDS, *SECURITY, *PEER_SECURITY, *PROTECTIONS, keys.KEY, "standaloneEnabled", "reconfigEnabled", "oraclePath")
+    + ("enforceQuota", "audit.enable", "admin.enableServer", "admin.serverAddress")
+    + ("admin.snapshot.enabled", "admin.restore.enabled")
+)
+"""The keys that shape or protect the ensemble, and whose absence is no error. A misspelled one stops the start."""
+
+
+def reject_misspelled_keys(found: Mapping[str, Entry]) -> None:
+    """Raise ``ConfigError`` if an entry has no effect, but is meant to list a member or to set a critical key."""
+    for key, entry in found.items():
+        if not (has_effect(key, entry) or is_server_key(key) or key in WITHOUT_EFFECT):
+            reject_misspelled_member(entry)
+            reject_near_miss(entry, CRITICAL_KEYS)
+
 
 def key_in_file(entry: Entry, warnings: list[str]) -> str | None:
     """Return the key that a line of ``zoo.cfg`` sets, or ``None`` if the line has no effect.
@@ -242,9 +258,11 @@ def key_of_option(entry: Entry, warnings: list[str]) -> str | None:
     """Return the key that a JVM ``-D`` option sets, or ``None`` if the option has no effect here.
 
     Raises:
-        ConfigError: the option enables a protection of the JVM that is not supported.
+        ConfigError: the option enables a protection of the JVM that is not supported, or misspells a critical key.
     """
     key = entry.key.removeprefix(PREFIX)
+    if entry.key.lower().startswith((PREFIX, "java.security.")) and not is_known(key, entry):
+        reject_near_miss(entry, CRITICAL_KEYS - _FILE_ONLY)
     if entry.key == "com.sun.net.ssl.checkRevocation" and entry.value.lower() != "false":
         raise ConfigError(f"{entry.where}: -D{entry.key} is not supported; use ssl.crl and ssl.quorum.crl instead")
     if entry.key.startswith(_JVM_SECURITY_PREFIXES):
@@ -391,7 +409,7 @@ _SAFETY_KEYS: Final = frozenset(
 
 
 def _file(path: Path, warnings: list[str]) -> list[Entry]:
-    text, is_latin_1 = read_java_text(path)
+    text = read_commented_text(path)
     entries = list(read_properties(text, str(path)))
     for entry, in_java in zip(entries, read_properties(text, str(path), padding=_ASCII_SPACES), strict=True):
         if entry != in_java and (has_effect(entry.key, entry) or is_server_key(entry.key)):
@@ -401,13 +419,6 @@ def _file(path: Path, warnings: list[str]) -> list[Entry]:
             if entry.key in _SAFETY_KEYS or is_security(entry.key, entry):
                 raise ConfigError(problem)
             warnings.append(problem)
-    if is_latin_1:
-        warnings += [
-            f"{entry.where}: {entry.key} has characters that are not UTF-8, read as Latin-1, as Java does; "
-            "save the file as UTF-8"
-            for entry in entries
-            if not f"{entry.key}{entry.value}".isascii()
-        ]
     return entries
 
 

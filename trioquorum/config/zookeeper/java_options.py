@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from trioquorum.config.text_file import require_decoded
 from trioquorum.config.zookeeper.properties import Entry
 from trioquorum.config.zookeeper.shell import UNKNOWN, UNSET, Shell
 from trioquorum.errors import ConfigError
@@ -87,6 +88,7 @@ def _options(words: list[str], variable: str, sources: Mapping[str, str], warnin
         word = written.lstrip(UNSET).replace(UNSET, UNKNOWN)
         name, _, value = word.partition("=")
         if word.startswith("-D") and UNKNOWN not in name:
+            require_decoded(word, where)
             yield Entry(name.removeprefix("-D"), value, where)
         elif _OPTIONS_FILE.match(word) or (UNKNOWN in word and not re.match(r"-[A-CE-Za-z]", word)):
             problem = "that require shell evaluation" if UNKNOWN in word else "in a separate file"

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from trioquorum.config.security import TlsSettings
 from trioquorum.config.server import ServerConfig
-from trioquorum.config.text_file import read_java_text
+from trioquorum.config.text_file import read_commented_text
 from trioquorum.config.zookeeper.properties import Entry, read_properties
 from trioquorum.config.zookeeper.shell import UNKNOWN
 from trioquorum.errors import ConfigError
@@ -72,7 +72,7 @@ def _security_file_remedy(option: Entry, prefix: str) -> str | None:
         location = unquote(urlsplit(location).path)
     if UNKNOWN in location or "${" in location or not Path(location).is_absolute():
         return "give the absolute path of its file, or remove it"
-    for entry in read_properties(read_java_text(Path(location))[0], location):
+    for entry in read_properties(read_commented_text(Path(location)), location):
         if entry.value and _RESTRICTING_PROPERTY.fullmatch(entry.key):
             return (
                 f"replace {entry.key} in {entry.where} with {prefix}enabledProtocols and {prefix}ciphersuites, or with "

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from trioquorum.config.text_file import read_java_text
+from trioquorum.config.text_file import read_commented_text
 from trioquorum.config.zookeeper.properties import Entry
 from trioquorum.errors import ConfigError
 
@@ -45,7 +45,7 @@ def _read_lines(path: Path, seen: set[Path]) -> Iterator[str]:
     if path.resolve() in seen:
         raise ConfigError(f"{path}: is included more than once, which Java rejects too; remove one directive")
     seen.add(path.resolve())
-    for line in map(str.strip, read_java_text(path)[0].splitlines()):
+    for line in map(str.strip, read_commented_text(path).splitlines()):
         directive, _, target = line.partition(" ")
         if directive == "include":
             yield from _read_lines(Path(target.strip()), seen)

@@ -1,9 +1,12 @@
-"""Parser for Java's properties format, in which ``zoo.cfg`` is written (config §1), and typed accessors for values."""
+"""Reads Java's properties format, in which ``zoo.cfg`` is written (config §1), and typed accessors for values."""
 
 import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+import javaproperties
+
+from trioquorum.config.text_file import require_decoded
 from trioquorum.errors import ConfigError
 
 
@@ -19,42 +22,31 @@ def read_properties(text: str, name: str, *, padding: str | None = None) -> Iter
     """Parse Java's properties format: comments, continuations, escapes; ``=``, ``:`` or whitespace ends the key.
 
     The characters ``padding``, by default all Unicode white space, are stripped from keys and values.
+
+    Raises:
+        ConfigError: an entry has no key, an invalid escape, or text that was not UTF-8.
     """
-    lines = enumerate(re.split("\r\n|\r|\n", text), 1)
-    for number, line in lines:
-        whole = line.lstrip(_BLANKS)
-        if not whole or whole[0] in "#!":
-            continue
-        while _has_continuation(whole):
-            whole = whole[:-1] + next(lines, (0, ""))[1].lstrip(_BLANKS)
-        found = _PROPERTY.match(whole)
-        where = f"{name}:{number}"
-        if found is None:
-            raise ConfigError(f"{where}: has no key before the =")
-        key, value = (_unescape(part, where).strip(padding) for part in (found["key"], whole[found.end() :]))
-        yield Entry(key, value, where)
+    for element, where in parse_elements(text, name):
+        if isinstance(element, javaproperties.KeyValue):
+            require_decoded(element.source, where)
+            if not element.key:
+                raise ConfigError(f"{where}: has no key before the =")
+            yield Entry(element.key.strip(padding), element.value.strip(padding), where)
 
 
-_BLANKS: Final = " \t\f"
-_PROPERTY: Final = re.compile(r"(?P<key>(?:\\.|[^\\=: \t\f])+)[ \t\f]*[=:]?[ \t\f]*", re.DOTALL)
-_ESCAPES: Final = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
+def parse_elements(text: str, name: str) -> Iterator[tuple[javaproperties.PropertiesElement, str]]:
+    """Yield each entry, comment and blank line of the file ``name``, with the location of its first line.
 
-
-def _has_continuation(line: str) -> bool:
-    """Return whether ``line`` ends in a line continuation: an odd number of backslashes."""
-    return (len(line) - len(line.rstrip("\\"))) % 2 == 1
-
-
-def _unescape(text: str, where: str) -> str:
-    def replace(found: re.Match[str]) -> str:
-        escaped = found[1]
-        if escaped[0] == "u":
-            if len(escaped) < 5:
-                raise ConfigError(f"{where}: \\u is not followed by four hexadecimal digits")
-            return chr(int(escaped[1:], 16))
-        return _ESCAPES.get(escaped, escaped)
-
-    return re.sub(r"\\(u[0-9a-fA-F]{4}|.)", replace, text, flags=re.DOTALL)
+    Raises:
+        ConfigError: an escape is invalid.
+    """
+    number = 1
+    try:
+        for element in javaproperties.parse(text):
+            yield element, f"{name}:{number}"
+            number += len(re.findall("\r\n|\r|\n", element.source))
+    except javaproperties.InvalidUEscapeError:
+        raise ConfigError(f"{name}:{number}: \\u is not followed by four hexadecimal digits") from None
 
 
 BOOLEANS: Final = {"true": True, "yes": True, "false": False, "no": False}

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.config.checks import check_peers
-from trioquorum.config.zookeeper.properties import read_properties
+from trioquorum.config.zookeeper.properties import parse_elements, read_properties
 from trioquorum.config.zookeeper.servers import (
     CLIENT_KEYS,
     DYNAMIC_FILE_KEY,
@@ -114,15 +114,14 @@ def _client_keys(
 # Editing a properties file, keeping its comments, order, encoding and line endings
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
-_LOGICAL_LINE: Final = re.compile(r"[ \t\f]*(?:[#!][^\r\n]*|(?:\\\r\n|\\.|[^\\\r\n])*\\?)(?:\r\n|\r|\n|\Z)", re.DOTALL)
 _Line = tuple[str, str, str]
 
 
 def _logical_lines(text: str, file: Path) -> Iterator[_Line]:
     """Yield the key, value and source text of each line with its continuations. A comment has an empty key."""
-    for source in filter(None, _LOGICAL_LINE.findall(text.removeprefix(_BYTE_ORDER_MARK))):
-        entry = next(read_properties(source, str(file)), None)
-        yield ("", "", source) if entry is None else (entry.key, entry.value, source)
+    for element, _ in parse_elements(text.removeprefix(_BYTE_ORDER_MARK), str(file)):
+        entry = next(read_properties(element.source, str(file)), None)
+        yield ("", "", element.source) if entry is None else (entry.key, entry.value, element.source)
 
 
 def _edit(text: str, lines: Sequence[_Line], changes: Mapping[str, str | None]) -> str:

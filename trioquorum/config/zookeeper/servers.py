@@ -11,7 +11,7 @@ import msgspec
 from msgspec import structs
 
 from trioquorum.config.server import PeerSpec, SnapshotRules
-from trioquorum.config.text_file import read_java_text, read_my_id
+from trioquorum.config.text_file import read_commented_text, read_my_id
 from trioquorum.config.zookeeper.properties import Entry, integer, invalid_value, parse_bool, read_properties
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
@@ -201,7 +201,7 @@ def _proposal_entries(zoo_cfg: Path, found: Mapping[str, Entry]) -> dict[str, En
     file, enabled = next_dynamic_file(zoo_cfg), found.get("reconfigEnabled")
     if DYNAMIC_FILE_KEY not in found or enabled is None or not parse_bool(enabled) or not os.path.lexists(file):
         return None
-    return {entry.key: entry for entry in read_properties(read_java_text(file)[0], str(file))}
+    return {entry.key: entry for entry in read_properties(read_commented_text(file), str(file))}
 
 
 def unlisted_self(
@@ -215,7 +215,7 @@ def unlisted_self(
     if DYNAMIC_FILE_KEY not in found:
         return {}
     file = Path(found[DYNAMIC_FILE_KEY].value)
-    comments = "\n".join(line.partition(UNLISTED_PREFIX)[2] for line in read_java_text(file)[0].splitlines())
+    comments = "\n".join(line.partition(UNLISTED_PREFIX)[2] for line in read_commented_text(file).splitlines())
     lines = (_proposal_entries(zoo_cfg, found) or {}) | {it.key: it for it in read_properties(comments, str(file))}
     if not lines:
         return {}

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from trioquorum.config.text_file import read_java_text
+from trioquorum.config.text_file import read_commented_text, require_decoded
 from trioquorum.config.zookeeper.shell_syntax import (
     ASSIGNMENT,
     NAME,
@@ -110,7 +110,7 @@ class Shell:
             return
         self._active.append(file)
         try:
-            self._run_all(parse_script(read_java_text(file)[0], str(file)), conditional=conditional)
+            self._run_all(parse_script(read_commented_text(file), str(file)), conditional=conditional)
         except RecursionError:
             raise ConfigError(f"{file}: is nested too deeply; simplify it") from None
         self._active.pop()
@@ -193,6 +193,7 @@ class Shell:
             raise self._cannot_evaluate("this command")
 
     def _include(self, path: str, *, conditional: bool) -> None:
+        require_decoded(path, self._where)
         if not path.startswith("/") or re.search(f"[{UNKNOWN}{UNSET}*?[]", path):
             raise ConfigError(
                 f"{self._where}: the included path requires shell evaluation, and it may set security options; write "
