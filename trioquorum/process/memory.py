@@ -65,14 +65,14 @@ def _limit_files(membership: str, root: Path) -> list[Path]:
     for line in membership.splitlines():
         _, controllers, group = line.split(":", 2)
         if not controllers:
-            mount, name = root, "memory.max"
+            mount, names = root, ["memory.max", "memory.high"]  # Above memory.high, the kernel stalls the process.
         elif "memory" in controllers.split(","):
-            mount, name = root / controllers, "memory.limit_in_bytes"
+            mount, names = root / controllers, ["memory.limit_in_bytes"]
         else:
             continue
         # A container may see the host's path of its group, but has that group mounted at the root.
         relative = Path(group.lstrip("/"))
-        files += [mount / directory / name for directory in (relative, *relative.parents)]
+        files += [mount / directory / name for directory in (relative, *relative.parents) for name in names]
     return files
 
 

@@ -204,6 +204,7 @@ def test_a_raised_or_removed_limit_lifts_the_refusal():
     [
         ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "100"}, [100]),
         ("0::/", {"memory.max": "200"}, [200]),
+        ("0::/a", {"a/memory.max": "200", "a/memory.high": "150", "memory.high": "max"}, [200, 150]),
         ("5:cpu:/x\n4:memory:/docker/1\n0::/", {"memory/memory.limit_in_bytes": "300"}, [300]),
         ("4:memory:/x", {"memory/x/memory.limit_in_bytes": "9223372036854771712"}, []),
         ("", {}, []),
