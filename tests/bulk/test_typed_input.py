@@ -26,10 +26,10 @@ def test_import_warns_about_a_password_in_place_of_its_hash(scene, identity, war
 @pytest.mark.parametrize(
     ("typed", "stored"),
     [
-        ('{"a":"b"}', None),
+        ('{"a":"b"}', '{"a":"b"}'),
         ('[1,"a b"]', None),
         ("""'{"a": ["b"]}'""", '{"a": ["b"]}'),
-        (r"{\"a\":1}", '{"a":1}'),
+        (r"{\"a\":1}", None),
         ('"a [b"', "a [b"),
         ("[1,2]", "[1,2]"),
     ],

@@ -29,9 +29,9 @@ def test_every_command_runs_or_points_to_the_shell(scene):
     result = prompt(scene, *(f"{name} -h" for name in names))
     assert result.exit_code == 0, result.output
     assert [line.split()[2] for line in result.stdout.splitlines() if line.startswith("Usage:")] == names
-    result = prompt(scene, *SHELL_ONLY)
-    assert result.exit_code == 2
-    assert all(f"`trioquorum {name}` in a shell" in result.stderr for name in SHELL_ONLY)
+    for name in SHELL_ONLY:
+        result = prompt(scene, name)
+        assert (result.exit_code, f"`trioquorum {name}` in a shell" in result.stderr) == (2, True)
     listed = {line.split()[0] for line in prompt(scene, "help").stdout.splitlines() if line.startswith("  ")}
     assert (listed & COMMANDS, listed >= {"login", "whoami", "sync"}) == (set(names), True)
 
@@ -88,8 +88,9 @@ def test_another_ensemble_gets_no_login(scene, zookeeper):
 
 @pytest.mark.parametrize("line", ["set /zookeeper -", "set /zookeeper - --wait 9", "import -"])
 def test_no_command_consumes_the_following_lines(scene, line):
+    before = scene.state("/zookeeper")
     result = prompt(scene, line, "ls /zookeeper")
-    assert (result.exit_code, "quota" in result.stdout) == (2, True), result.output
+    assert (result.exit_code, result.stdout, scene.state("/zookeeper")) == (2, "", before), result.output
 
 
 @pytest.mark.slow

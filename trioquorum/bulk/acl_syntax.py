@@ -11,6 +11,7 @@ from typing import Final
 from trioquorum.bulk.export_format import parse_acl_entry
 from trioquorum.errors import ConfigError
 from trioquorum.wire.records import Acl, Perm
+from trioquorum.wire.subject_syntax import SUBJECT_ADVICE, is_subject
 
 _SEPARATOR: Final = re.compile(r"(:[rwcda]*)\s*,\s*(?=[\w.-]+:)")
 """The comma between two entries, as in zkCli.sh. Other commas belong to an id, as in ``x509:CN=a,O=b:r``."""
@@ -21,16 +22,6 @@ _DIGEST_ID: Final = re.compile(r"[^:]*:[A-Za-z0-9+/]{22,}={0,2}")
 """A user name and a hash of at least 128 bits in Base64."""
 
 _INVALID_PRINCIPAL: Final = re.compile(r",|^[\s/@]|[\s/@]\Z|/@")
-
-_VALUE: Final = r'(?! )(?:[^,+;"<>\\]|\\.)*(?<![^\\] )'
-_ATTRIBUTE: Final = rf"(?:(?:CN=(?=[^,+])|(?:C|L|ST|STREET|O|OU|DC|UID)=){_VALUE}|[0-9.]+=#[0-9a-f]+)"
-"""One of RFC 2253's keywords with a text, or an OID with a hexadecimal value.
-
-Certificates can have empty values, but an empty CN is far more likely to come from an unset variable.
-"""
-
-_SUBJECT: Final = re.compile(rf"{_ATTRIBUTE}(?:[,+]{_ATTRIBUTE})*", re.DOTALL)
-"""A certificate's subject in the form of RFC 2253, with which the servers compare an id literally."""
 
 
 def parse_typed_acl(texts: Iterable[str]) -> list[Acl]:
@@ -69,9 +60,8 @@ def _find_problem(entry: Acl, *, has_admin: bool) -> str:
         )
     if scheme == "sasl" and _INVALID_PRINCIPAL.search(id_):
         return f"no login would match the sasl id {id_!r}; name one user, like billing or billing@EXAMPLE.ORG"
-    if scheme == "x509" and "=" in id_ and not _SUBJECT.fullmatch(id_):  # The servers judge other forms.
-        return (
-            f"no login would match the x509 id {id_!r}; write it like CN=billing,O=Example, as `whoami` at the prompt "
-            "shows it"
-        )
+    if scheme == "x509" and "=" in id_ and not is_subject(id_):  # The servers judge other forms.
+        return f"no login would match the x509 id {id_!r}; {SUBJECT_ADVICE}"
+    if scheme == "ip" and "%" in id_:
+        return f"the ip id {id_!r} cannot be limited to a zone; remove the part from the % on"
     return ""

@@ -6,8 +6,6 @@ separate thread, so that the session stays alive while the main thread waits for
 """
 
 import inspect
-import re
-import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -22,13 +20,15 @@ from typer.main import get_command
 from trioquorum.cli.command_context import CommandContext, PromptOptions, Work
 from trioquorum.cli.commands import SECTIONS, Root
 from trioquorum.cli.connection import ConnectionOptions
-from trioquorum.cli.groups import ALIASES, HELP_OPTIONS, INTERRUPTED
+from trioquorum.cli.groups import ALIASES, HELP_OPTIONS
 from trioquorum.cli.past import random_session_timeout_ms
+from trioquorum.cli.prompt_syntax import split_line
 from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.signatures import INHERIT_OPTIONS, build_command, command_signature
 from trioquorum.cli.znodes import paths
 from trioquorum.client import Client, State
-from trioquorum.errors import TrioquorumError
+from trioquorum.config.text_file import decode_text, require_decoded
+from trioquorum.errors import ConfigError, TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
 
@@ -91,13 +91,14 @@ class Prompt:
         self._thread.stop()
 
     def run(self) -> None:
-        """Read and run commands until end of input or ``quit``. A pipe gets no banner and no prompt string."""
-        read, is_terminal = _reader(self.complete), sys.stdin.isatty()
+        """Read and run commands until end of input or ``quit``. A script gets no banner, and ends if one fails."""
+        is_terminal = sys.stdin.isatty()
+        read = _reader(self.complete) if is_terminal else _read_script_line
         if is_terminal:
             typer.echo(f"{self._options.label}: help lists the commands, Tab completes, Ctrl-D ends")
         while True:
             try:
-                line = read("> " if is_terminal else "")
+                line = read("> ")
             except EOFError:
                 typer.echo(nl=is_terminal)
                 return
@@ -106,18 +107,22 @@ class Prompt:
                     raise
                 typer.echo()
                 continue
-            if not self.run_line(line):
+            if not self.run_line(line) or (self.exit_code and not is_terminal):
                 return
 
     def run_line(self, line: str) -> bool:
         """Run one command line. Return False if it ends the prompt."""
+        if line.lstrip().startswith("#"):
+            return True
         try:
-            words = _split_line(line)
+            if not sys.stdin.isatty():
+                require_decoded(line, "standard input")
+            words = split_line(line)
             if words[:1] == ["trioquorum"]:  # as in the commands that messages suggest
                 del words[0]
             if words and words[0] in SHELL_ONLY:
                 raise ValueError(f"{words[0]} is not available at the prompt; run `trioquorum {words[0]}` in a shell")
-        except ValueError as error:
+        except (ValueError, ConfigError) as error:
             typer.echo(f"trioquorum: {error}", err=True)
             self.exit_code = self.exit_code or Exit.CONFIG
             return True
@@ -130,7 +135,6 @@ class Prompt:
             self._commands(args=words, prog_name="trioquorum")
         except SystemExit as ended:  # The command has finished and has already printed any error.
             self.exit_code = self.exit_code or int(ended.code or 0)
-            return ended.code != INTERRUPTED or sys.stdin.isatty()
         finally:
             INHERIT_OPTIONS.reset(token)
         return True
@@ -222,7 +226,8 @@ def _prompt(**given: Any) -> None:
     """Start an interactive prompt whose commands share one session.
 
     The prompt keeps one session open, so ephemeral znodes that you create last until you exit. It has the extra
-    commands login, whoami and sync. If you pipe commands into it, it exits with the code of the first one that failed.
+    commands login, whoami and sync. If you pipe commands into it, it stops at the first failure, and exits with its
+    code. As in zkCli.sh, a value keeps its backslashes, and all quotes except those that enclose it.
     """
     options = ConnectionOptions(**given)
     with reporting_request_errors(options):
@@ -238,20 +243,16 @@ def _prompt(**given: Any) -> None:
 prompt: Final = build_command(_prompt, _prompt, inspect.signature(ConnectionOptions))
 
 
-def _split_line(line: str) -> list[str]:
-    """Split a command line into words, as a shell does. A line that begins with ``#`` is a comment.
+def _read_script_line(_prompt_text: str) -> str:
+    """Read a line from a pipe or a file, like ``input``.
 
     Raises:
-        ValueError: a quote is not closed, or a word is unquoted JSON, which would be stored without its quotes.
+        EOFError: the input has ended.
+        ConfigError: the input is not text.
     """
-    if line.lstrip().startswith("#"):
-        return []
-    words = shlex.split(line)
-    # Reduce each escape and each quoted string to its first character.
-    outline = re.sub(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*\"""", lambda found: found[0][0], line)
-    if any(word.startswith(("{", "[")) and '"' in word for word in outline.split()):
-        raise ValueError("the JSON value would lose its double quotes; enclose the whole value in single quotes")
-    return words
+    if not (data := sys.stdin.buffer.readline()):
+        raise EOFError
+    return decode_text(data, "standard input", has_comments=True)
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

@@ -215,6 +215,9 @@ def parse_chroot(path: str) -> Chroot:
     whole = path.rstrip("/")
     if whole and (not whole.startswith("/") or "//" in whole):
         raise ConfigError(f"{path!r} is not a valid chroot; expected a value like /app")
+    # Stripping these characters would silently move a client that has been using such a chroot to other data.
+    if any(each.isspace() or each == "\ufeff" for each in whole[1:2] + whole[-1:]):
+        raise ConfigError(f"the chroot {path!r} begins or ends with white space or a byte-order mark; remove that")
     return Chroot(whole)
 
 
