@@ -6,8 +6,9 @@ const STARTS_WITH_SCHEME = /^(world|auth|digest|ip|sasl|x509):.*:/s;
 const EMBEDDED_ENTRY = /[\s,;](world|auth|digest|ip|sasl|x509):/;
 const DIGEST_ID = /^[^:]*:[A-Za-z0-9+/]{22,}={0,2}$/;
 const INVALID_PRINCIPAL = /,|^[\s/@]|[\s/@]$|\/@/;
-const VALUE = String.raw`(?! )(?:[^,+;"<>\\]|\\.)*(?<![^\\] )`;
-const ATTRIBUTE = `(?:(?:CN=(?=[^,+])|(?:C|L|ST|STREET|O|OU|DC|UID)=)${VALUE}|[0-9.]+=#[0-9a-f]+)`;
+const CHARACTER = String.raw`[^,=+<>#;"\\\0]|\\[,=+<>#;"\\]|\\00`;
+const VALUE = String.raw`(?:\\[ \r])*(?![ \r])(?:(?:${CHARACTER})+(?<![ \r])(?:\\[ \r])*)?`;
+const ATTRIBUTE = `(?:(?:CN=(?=[^,+])|(?:C|L|ST|STREET|O|OU|DC|UID)=)(?:#[0-9a-f]+|${VALUE})|[0-9.]+=#[0-9a-f]+)`;
 const SUBJECT = new RegExp(`^${ATTRIBUTE}(?:[,+]${ATTRIBUTE})*$`, "s");
 
 /**
@@ -44,6 +45,7 @@ function findProblem({ perms, scheme, id }) {
   if (scheme === "auth" && !["", "anyone"].includes(id)) return "an auth entry always stands for your own logins; leave its id empty";
   if (scheme === "digest" && !DIGEST_ID.test(id)) return "a digest entry needs user:password as its id, or user:hash within a list";
   if (scheme === "sasl" && INVALID_PRINCIPAL.test(id)) return `no login would match the sasl id "${id}"; name one user, like billing`;
-  if (scheme === "x509" && id.includes("=") && !SUBJECT.test(id)) return `no login would match the x509 id "${id}"; write it like CN=billing,O=Example`;
+  if (scheme === "x509" && id.includes("=") && !SUBJECT.test(id)) return `no login would match the x509 id "${id}"; write it like CN=billing,O=Example, without extra spaces and with unescaped letters`;
+  if (scheme === "ip" && id.includes("%")) return `the ip id "${id}" cannot be limited to a zone; remove the part from the % on`;
   return "";
 }
