@@ -36,7 +36,7 @@ TABLES: Final[Mapping[str, tuple[type[msgspec.Struct], str]]] = {
     "peer_sasl": (PeerSaslSettings, "SASL DIGEST-MD5 authentication for `tcp://` peer links."),
 }
 
-DEFAULTS_IF_UNSET: Final = {"keep_connections": "true"}
+DEFAULTS_IF_UNSET: Final = {"keep_connections": "true", "founding_wait_ms": "-1"}
 """The constant defaults of fields that are declared as None, because test servers have another default."""
 
 

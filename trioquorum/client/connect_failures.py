@@ -27,6 +27,7 @@ class Cause(Enum):
     BAD_RESPONSE = auto()  # to the session handshake
     NO_SESSION = auto()  # A plain port has closed the connection during the session handshake.
     NO_SESSION_OVER_TLS = auto()
+    NO_LEADER = auto()  # The server has explained why its ensemble cannot establish a leader.
     TLS_FAILED = auto()  # for another reason than a certificate, as at a plain port
     SERVER_UNTRUSTED = auto()
     SERVER_MISNAMED = auto()  # Its certificate is trusted, but is for another address.

@@ -4,7 +4,7 @@
 the server's own recovery code can load a directory without modifying it.
 """
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -17,7 +17,7 @@ from trioquorum.limits import Limits
 from trioquorum.storage.contents import explain_missing_data
 from trioquorum.storage.database import Database
 from trioquorum.storage.disk import LOCK_FILE, QUARANTINE
-from trioquorum.storage.disk_interface import AppendFile, AtomicFile, Disk
+from trioquorum.storage.disk_interface import AppendFile, AtomicFile, Disk, Expectation, Survey
 from trioquorum.storage.layout import Layout, find_layout, has_files, resolve_data_dir
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
@@ -187,6 +187,11 @@ class Overlay(Folder):
         """Report unlimited free space, since nothing is written."""
         await trio.lowlevel.checkpoint()
         return 1 << 62
+
+    async def survey(self, expected: Sequence[Expectation]) -> Survey:
+        """Report no file as lost, since no server runs on this view."""
+        del expected
+        return Survey(await self.free_bytes(), ())
 
     def used_bytes(self) -> int:
         """Return the total size of all files."""

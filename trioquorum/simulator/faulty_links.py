@@ -97,8 +97,13 @@ class LinkFaults:
     def corrupt(self, sender: int, receiver: int, frame: bytes) -> bytes:
         """Return ``frame`` as it arrives, with at most one changed byte.
 
-        Snapshot chunks and ZooKeeper's packets stay intact, because they have no checksum (guarantees.md).
+        ``ByteNoise`` spares ZooKeeper's packets, which have no checksum (guarantees.md). It cannot tell them from the
+        chunks of a snapshot, so ``ChangedValue`` damages those.
         """
+        for it in self.active:
+            if isinstance(it, ChangedValue) and it.receiver == receiver and it.old in frame and not it.is_done:
+                it.is_done = True
+                return frame.replace(it.old, it.new, 1)
         noise = next((it for it in self.active if isinstance(it, ByteNoise) and it.peer in (sender, receiver)), None)
         if noise is None or noise.rng.random() >= noise.rate * len(frame) or _find_decode_error(frame):
             return frame
@@ -161,7 +166,16 @@ class ByteNoise(msgspec.Struct, eq=False):
     changed_frames: int = 0
 
 
-LinkFault = BlockedPort | MtuBlackHole | ByteNoise
+class ChangedValue(msgspec.Struct, eq=False):
+    """The first frame for ``receiver`` that contains the bytes ``old`` arrives with ``new`` instead."""
+
+    receiver: int
+    old: bytes
+    new: bytes
+    is_done: bool = False
+
+
+LinkFault = BlockedPort | MtuBlackHole | ByteNoise | ChangedValue
 
 
 def _port_name(address: Address) -> str:

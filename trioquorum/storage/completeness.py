@@ -152,6 +152,12 @@ class Completeness:
             self.truncated_to = 0
             await self._write()
 
+    async def rewrite(self) -> None:
+        """Write the file even if nothing has changed, because it was lost. Raises ``DiskFailed``."""
+        async with self._writing:
+            if self._stored is not None:
+                await self._disk.write_atomic(COMPLETE_FILE, msgspec.json.encode(self._stored))
+
     async def _write(self) -> None:
         # Shielded: memory must not stay ahead of the disk when a role is cancelled.
         with trio.CancelScope(shield=True):

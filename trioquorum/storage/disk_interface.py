@@ -5,10 +5,26 @@ system; ``MemoryDisk`` in ``storage/memory_disk.py`` is for tests and the simula
 writes. ``AppendFile`` is for the log, ``write_atomic`` for small files, and ``stream_atomic`` for snapshots.
 """
 
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from trioquorum.storage.async_log_file import NowaitFile
+
+
+class Expectation(NamedTuple):
+    """The file ``name`` is expected to exist, and to have ``data`` at the offset ``at``."""
+
+    name: str
+    at: int = 0
+    data: bytes = b""
+
+
+class Survey(NamedTuple):
+    """A directory's ``free_bytes``, and the names of the expected files that are certainly ``lost`` or replaced."""
+
+    free_bytes: int
+    lost: Sequence[str]
 
 
 class AppendFile(Protocol):
@@ -101,6 +117,9 @@ class Disk(PurgeableDisk, Protocol):
 
     async def free_bytes(self) -> int:
         """Return the free space available to this process."""
+
+    async def survey(self, expected: Sequence[Expectation]) -> Survey:
+        """Measure the free space and examine the ``expected`` files, which together wakes the process only once."""
 
     def used_bytes(self) -> int:
         """Return the total size of all files, including preallocated space. Synchronous; meant for admin commands."""

@@ -103,6 +103,12 @@ class Epochs:
         else:
             await self._disk.write_atomic(CURRENT, b"%d" % self.current)
 
+    async def rewrite(self) -> None:
+        """Write both files again, because they were lost. Raises ``DiskFailed``."""
+        async with self._write_lock:
+            await self._disk.write_atomic(ACCEPTED_EPOCH_FILE, b"%d" % self._accepted_on_disk)
+        await self._disk.write_atomic(CURRENT, b"%d" % self.current)
+
     async def accept_next(self) -> None:
         """Write the next epoch as accepted before its leader proposes it. The ``accepted`` epoch must have ended.
 

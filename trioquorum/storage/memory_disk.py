@@ -1,6 +1,6 @@
 """An in-memory ``Disk`` for tests and simulations. It uses Trio's clock and no threads."""
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -8,7 +8,7 @@ import trio
 
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.storage.disk import QUARANTINE
-from trioquorum.storage.disk_interface import AppendFile, AtomicFile
+from trioquorum.storage.disk_interface import AppendFile, AtomicFile, Expectation, Survey
 from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.storage.log_format import last_record
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
@@ -168,6 +168,14 @@ class MemoryDisk:
     async def free_bytes(self) -> int:
         await trio.lowlevel.checkpoint()
         return FREE_BYTES - sum(map(len, self.files.values()))
+
+    async def survey(self, expected: Sequence[Expectation]) -> Survey:
+        lost = [
+            name
+            for name, at, data in expected
+            if name not in self.files or self.files[name][at : at + len(data)] != data
+        ]
+        return Survey(await self.free_bytes(), lost)
 
     async def append(self, name: str, data: bytes) -> None:
         """Durably append to a file. Only ``AppendFile`` calls this."""

@@ -33,8 +33,10 @@ LIMITS: Final = {
 }
 QUORUM_PORT: Final = 2888
 ELECTION_PORT: Final = 3888
-UNSET_DEFAULTS: Final = {"keep_connections": False}
-"""Test servers disconnect their clients at a leader change, as ZooKeeper does, because tests rely on that."""
+UNSET_DEFAULTS: Final = {"keep_connections": False, "founding_wait_ms": 0}
+"""Test servers disconnect their clients at a leader change, and found an ensemble with a mere quorum. ZooKeeper does
+both, and tests rely on that.
+"""
 
 
 def fill_unset(fields: Mapping[str, Any]) -> dict[str, Any]:

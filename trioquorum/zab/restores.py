@@ -17,11 +17,14 @@ If servers hold data from different restores, the data that was restored last ha
 election.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from trioquorum.errors import ConfigError
 from trioquorum.wire.zxid import EPOCH_MAX, zxid_epoch
 from trioquorum.zab.gaps import Gap
+from trioquorum.zab.quorum import QuorumConfig
+from trioquorum.zab.reconfig import parse_config
 
 CLOCK_START_MS: Final = 1_735_689_600_000
 """2025-01-01. At two epochs per second the clock epoch lasts until 2058."""
@@ -50,6 +53,18 @@ def choose_epochs(now_ms: int, lowest: int, used: int) -> RestoreEpochs:
     accepted = min(max(clock, lowest, used + EPOCHS_AHEAD), EPOCH_MAX - 1)
     # Half the allowance, because ``used`` differs a little between the machines of one restore.
     return RestoreEpochs(accepted, min(max(clock, used + EPOCHS_AHEAD // 2), accepted))
+
+
+def has_other_quorums(own: QuorumConfig, texts: Iterable[str]) -> bool:
+    """Return True if any of the server lists that other peers have sent as ``texts`` has other quorums than ``own``.
+
+    Restored data names no list, so each of two lists could elect a leader for it. A leader that sees another list
+    therefore first starts only with all its voters, and lists that overlap have at most one leader.
+    """
+    try:
+        return not all(own.has_same_quorums(parse_config(text)) for text in texts)
+    except ConfigError:
+        return True
 
 
 def predates_restore(leader_gaps: Sequence[Gap], fence: int) -> bool:

@@ -9,6 +9,7 @@ from tests.protocol.explorer.scenarios import SCENARIOS
 from tests.simulator.directed_plans import directed_plan
 from tests.simulator.leader_changes import fault
 from tests.simulator.test_rollbacks import run_phase
+from trioquorum.simulator.accidents import SURVIVAL
 from trioquorum.simulator.plan import FAILED_WINNER
 from trioquorum.zab.losses import LossKind
 
@@ -33,6 +34,10 @@ When peer 1 returns, only peer 3 has those writes, so peers 1 and 2 must not est
 
 def founding_plan(wait_ms):
     return directed_plan(founding={"founding_wait_ms": wait_ms})
+
+
+def accident(name, *rules):
+    return DirectedPlan(directed_plan(accidents=(name,)), *rules, phases=["accidents"])
 
 
 def run_rollback_phases(tree_digests):
@@ -65,16 +70,52 @@ founder_without_transactions_takes_the_ensemble_for_new = Bug(
     DirectedPlan(founding_plan(0), *LOST, phases=["founding"]),
 )
 
-founder_forgets_who_promised_its_epoch = Bug(
-    prepend(f"{AGREEMENT}._is_interrupted_founder", "return False"),
-    ModelChecker("first-start", "no leader can be established"),
-    DirectedPlan(founding_plan(0), "an interrupted first start finishes", phases=["founding"]),
-)
-
 empty_quorum_does_not_wait = Bug(
     edit(f"{AGREEMENT}.set_leader_summary", "untouched and has_waited", "untouched"),
     ModelChecker("founding-wait", "has a second leader"),
     DirectedPlan(founding_plan(30_000), *LOST, "an empty quorum waits", phases=["founding"]),
+)
+
+empty_leader_ignores_its_observers = Bug(
+    prepend(f"{AGREEMENT}._missing_observers", "return frozenset()"), accident("emptied_voters", SURVIVAL)
+)
+
+running_server_ignores_deleted_files = Bug(
+    prepend("storage.needed_files:NeededFiles.find_lost", "return []"), accident("deleted_files", SURVIVAL, "is gone")
+)
+
+copied_directory_vouches_for_its_server = Bug(
+    edit("zab.standing:is_proven", "not is_copy and", ""), accident("copied_directory", SURVIVAL)
+)
+
+old_volume_vouches_for_its_server = Bug(
+    edit("zab.standing:is_proven", ">= reached", ">= 0"), accident("old_volume", SURVIVAL)
+)
+
+restored_quorum_ignores_other_lists = Bug(
+    prepend("zab.restores:has_other_quorums", "return False"), accident("two_lists", "at most one leader")
+)
+
+corrupt_winner_keeps_its_tree = Bug(
+    prepend("zab.standing:must_reload", "return False"), accident("corrupt_winner", SURVIVAL)
+)
+
+snapshot_transfer_has_no_checksum = Bug(
+    prepend("storage.snapshot_format:with_checksum", "yield from chunks", "return"),
+    accident("damaged_transfer", SURVIVAL),
+)
+
+download_is_fuzzy = Bug(
+    prepend("storage.tree_copy:TreeCopy.apply", "return"), accident("upload", "the tree as of one transaction")
+)
+
+upload_keeps_the_epoch = Bug(
+    edit(
+        "peer.history_guard:HistoryGuard.restore",
+        "max(epochs.accepted, self._epochs.accepted)",
+        "self._epochs.accepted",
+    ),
+    accident("upload", "fencing tokens after an upload"),
 )
 
 lost_files_go_unnoticed = Bug(

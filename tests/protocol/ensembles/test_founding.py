@@ -3,6 +3,7 @@
 import re
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -11,8 +12,9 @@ import trio
 from tests.kit.samples import sample
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import Settings
+from trioquorum.config.server import MembershipSource
 from trioquorum.errors import ConnectFailed
-from trioquorum.events import Established, VotersWithoutData
+from trioquorum.events import Established, FoundingWaitLimited, VotersWithoutData
 from trioquorum.invariants import InvariantViolation
 from trioquorum.storage.epochs import CURRENT
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -198,20 +200,59 @@ async def test_restart_begins_the_wait_again(autojump_clock):
 
 
 @pytest.mark.parametrize("wait_ms", [WAIT_MS, 1 << 62, -1])
-async def test_report_names_the_missing_voters_and_the_end_of_the_wait(wait_ms, autojump_clock):
+@pytest.mark.parametrize("server", [1, 2], ids=["follower", "leader"])
+async def test_report_names_the_missing_voters_and_the_end_of_the_wait(server, wait_ms, autojump_clock):
     async with open_stopped(wait_ms) as ensemble:
         await ensemble.start(1, 2)
         await trio.sleep(100)
-    first, *later = (it.event for it in events_of(ensemble, VotersWithoutData, 2))
+    first, *later = (it.event for it in events_of(ensemble, VotersWithoutData, server))
     assert set(later) == {first}, "a report that changes would be outdated in `status`"
     assert (first.empty, first.missing) == ((1, 2), (3,))
     assert "[3] have not joined" in first.reason
-    assert "founding_wait_ms set to 0" in first.remedy
+    assert "`founding_wait_ms` set to 0" in first.remedy
     assert ("no time limit" in first.reason) == (wait_ms < 0)
     if wait_ms == WAIT_MS:
         end = re.search(r"a wait of 120 s .* at about (.*) UTC", first.reason)[1]
         wall_s = ensemble.peers[2]._wall_ms(0) / 1000
         assert 20 <= datetime.fromisoformat(end).replace(tzinfo=UTC).timestamp() - wall_s <= 23
+
+
+@pytest.mark.parametrize("wait_ms", WAITS_MS)
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_empty_voters_name_the_running_observer_that_has_the_data(voters, wait_ms, autojump_clock):
+    async with open_stopped(wait_ms, voters, observers=1) as ensemble:
+        await ensemble.start()
+        await ensemble.wait_serving()
+        await write(ensemble)
+        await trio.sleep(5)
+        emptied = range(1, voters + 1)
+        await ensemble.stop(*emptied)
+        empty_disks(ensemble, *emptied)
+        assert await measure_start(ensemble, within_s=WAIT_MS / 1000 + TERM_S) is None
+        assert ensemble.leader() is None
+        assert f"running observers [{voters + 1}]" in events_of(ensemble, VotersWithoutData)[-1].event.reason
+
+
+@pytest.mark.parametrize("wait_ms", WAITS_MS)
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_only_a_sole_voter_waits_for_an_absent_observer(voters, wait_ms, autojump_clock):
+    async with open_stopped(wait_ms, voters, observers=1) as ensemble:
+        has_waited = await measure_start(ensemble, *range(1, voters + 1), within_s=5) is None
+        assert has_waited == (voters == 1 and wait_ms != 0)
+        assert await measure_start(ensemble, within_s=5) is not None
+
+
+@pytest.mark.parametrize("wait_ms", WAITS_MS)
+@pytest.mark.parametrize("has_file", [False, True])
+async def test_serving_server_advises_removing_a_limit_from_its_file(has_file, wait_ms, autojump_clock):
+    async with open_stopped(wait_ms) as ensemble:
+        for peer in ensemble.peers.values() if has_file else ():
+            source = MembershipSource(Path("peers.toml"), is_toml=True)
+            peer.config = msgspec.structs.replace(peer.config, membership_source=source)
+        await ensemble.start()
+        await ensemble.stop(await ensemble.wait_serving())
+        await ensemble.wait_serving()
+        assert len(events_of(ensemble, FoundingWaitLimited)) == (3 if has_file and wait_ms >= 0 else 0)
 
 
 # Founders without a transaction
@@ -235,7 +276,7 @@ async def test_founders_without_a_transaction_wait_beside_an_emptied_voter(idle,
 
 @pytest.mark.parametrize("wait_ms", [0, 10_000])
 @pytest.mark.parametrize("voters", [3, 5])
-async def test_bare_quorum_finishes_a_first_start_that_was_interrupted_after_any_flush(voters, wait_ms, autojump_clock):
+async def test_all_voters_finish_a_first_start_that_was_interrupted_after_any_flush(voters, wait_ms, autojump_clock):
     """The peers' disks differ in speed, so that each number of peers gets to write the epoch."""
     quorum, counts = range(1, voters // 2 + 2), set()
     for step in range(100):
@@ -249,7 +290,7 @@ async def test_bare_quorum_finishes_a_first_start_that_was_interrupted_after_any
             await ensemble.crash()
             counts.add(sum(bool(disk.epoch(CURRENT)) for disk in disks))
             was_established = events_of(ensemble, Established)
-            assert await measure_start(ensemble, *quorum, within_s=2) is not None, step
+            assert await measure_start(ensemble, within_s=2) is not None, step
         if was_established:
             break
     assert counts == set(quorum)

@@ -267,9 +267,8 @@ class ReplicationModel(Model):
 
 
 def has_history(group):
-    """Return whether each peer has a complete history, or was interrupted in a first start with the others."""
-    founded = 0 if any(peer.log for peer in group) else max(peer.current for peer in group)
-    return all(peer.complete and (peer.current or 0 < founded == peer.accepted) for peer in group)
+    """Return whether each peer has a complete history."""
+    return all(peer.complete and peer.current for peer in group)
 
 
 def may_fetch(peer, source):
@@ -449,30 +448,12 @@ class World:
         self.call(sid, "crash")
 
     def lose_disk(self, sid):
-        self._before_data_loss(sid)
+        self.spend("lost_disks")
         self.call(sid, "lose_disk", self.model.voters, self.model.bounds.version)
 
     def lose(self, sid, fault):
-        self._before_data_loss(sid)
-        self.call(sid, "lose", fault)
-
-    def _before_data_loss(self, sid):
-        """In a first start, returning from a data loss is assumed to outlast initLimit, which ends a stalled term.
-
-        Only the rule for an interrupted first start depends on that, so the other searches do not assume it.
-        """
         self.spend("lost_disks")
-        for other in self.model.ids if self.model.bounds.starts_empty else ():
-            if (sid, other) in self.up and not self.peer(other).role.serving:
-                self.call(other, "leave")
-            if self.peer(other).leads and not self._has_quorum_without(other, sid):
-                self.call(other, "leave")
-
-    def _has_quorum_without(self, leader, sid):
-        """Return whether a quorum without ``sid`` has flushed the whole log of ``leader``."""
-        log = self.peer(leader).log
-        others = {it.sid for it in map(self.peer, self.model.ids) if it.log[: it.flushed] == log} - {sid}
-        return self.peer(leader).committed.contains_quorum(others)
+        self.call(sid, "lose", fault)
 
     def transfer(self, sid, source, steps=None, interruption="leave"):
         self.spend("transfers")

@@ -11,7 +11,7 @@ from anyio.abc import ByteStream
 
 from trioquorum.client.connecting.attempts import PROBE_TIMEOUT_S, Probe, ProbeResult, Question
 from trioquorum.client.connecting.servers import Server
-from trioquorum.client.four_letter import read_srvr
+from trioquorum.client.four_letter import read_leader_refusal, read_srvr
 from trioquorum.errors import LinkClosed, PeerProtocolError
 from trioquorum.wire.client import frame, session_password
 from trioquorum.wire.records import ConnectRequest
@@ -21,6 +21,7 @@ Dial = Callable[[], Awaitable[ByteStream]]
 
 CLOSE_STREAM_TIMEOUT_MS: Final = 200
 PROBE_BYTES_MAX: Final = 4 << 10
+EXPLANATION_TIMEOUT_S: Final = 0.5
 
 RESET_AFTER_TIMEOUTS: Final = 1.5
 """Session timeouts after which a serving ensemble has certainly expired a session, including the rounding to ticks."""
@@ -69,6 +70,12 @@ async def query_served_zxid(dial: Dial, timeout_s: float = PROBE_TIMEOUT_S) -> i
     response, _ = await _send_word(dial, b"srvr", b"\nNode count", timeout_s)
     status = read_srvr(response.decode(errors="replace"))
     return status.zxid if status.role in ("standalone", "leader", "follower", "observer") and status.zxid >= 0 else None
+
+
+async def query_leader_refusal(dial: Dial) -> str:
+    """Return a server's explanation of why no leader is established, or an empty string if it gives none in time."""
+    response, _ = await _send_word(dial, b"srvr", b"\nNode count", EXPLANATION_TIMEOUT_S)
+    return read_leader_refusal(response.decode(errors="replace"))
 
 
 async def is_writable(dial: Dial) -> bool:

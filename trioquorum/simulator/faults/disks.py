@@ -157,8 +157,7 @@ def is_replicated(nemesis: Nemesis, peer: int) -> bool:
     known = _known_configs(nemesis)
     others = [nemesis.disk(it) for it in sorted({voter for config in known for voter in config.voters} - {peer})]
     decides_alone = "oracle_path" in nemesis.plan.settings or any(it.contains_quorum({peer}) for it in known)
-    # Together with a voter that never had data, a wiped peer would found a new ensemble.
-    if others and not decides_alone and all(other.epoch(CURRENT) for other in others):
+    if others and not decides_alone:
         return True
     mine = nemesis.disk(peer)
     return bool(others) and all(

@@ -154,7 +154,7 @@ def restore_beside_go_client(release):
     require(note == "{{ init }}\nside", f"the additions to the pod have written {note!r}")
     with make_survivor_workload(release) as workload:
         workload.wait_for_writes()
-        release.follow_manual("founding_wait_ms=-1", first=LOST_PODS[0], second=LOST_PODS[1])
+        release.follow_manual("data-${first", first=LOST_PODS[0], second=LOST_PODS[1])
         workload.verify(f"{release.namespace}: replace two lost volumes with waitForRestore still set")
 
 

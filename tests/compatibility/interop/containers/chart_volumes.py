@@ -59,13 +59,13 @@ def _replace_volumes(release):
 def _replace_volumes_without_survivor(release):
     def find_report():
         lines = release.run("kubectl exec zookeeper-0 -- trioquorum status 2>&1 || true").splitlines()
-        return next((line for line in lines if "founding_wait_ms" in line), None)
+        return next((line for line in lines if "have not joined" in line), None)
 
     release.run("kubectl scale statefulset/zookeeper --replicas=2")
     release.run(f"kubectl wait --for=delete --timeout=2m pod/{SURVIVOR}")
     _replace_volumes(release)
     line = wait_for("status to report the wait", find_report)
-    require("[3] have not joined" in line and "600 s" in line, f"status reports another wait: {line}")
+    require("[3] have not joined" in line and "no time limit" in line, f"status reports another wait: {line}")
     servers = release.make_workload(len(LOST_PODS))
     require(not any(map(servers.read_mode, LOST_PODS)), "an empty server serves")
     release.report(f"status: {' '.join(line.split())}")
