@@ -3,13 +3,14 @@
 /** The kinds of events that a server logs as a warning or an error. */
 export const SERVER_WARNINGS = new Set([
   "best_replica_incomplete", "certificate_problem", "certificates_kept", "client_ahead", "client_frame_refused",
-  "clients_refused", "cluster_client_only", "cluster_founded", "cluster_waiting", "damage_found", "damage_repaired",
-  "data_quarantined", "data_rolled_back", "data_untrusted", "digest_mismatch", "disk_full", "disk_nearly_full",
-  "dynamic_file_not_written", "file_ignored", "file_system_limited", "former_voters_missing", "frame_dropped",
-  "front_ended", "history_kept", "history_shortened", "id_claimed_twice", "leader_is_far", "leader_is_slow",
-  "leader_lacks_capacity", "leader_unreachable", "link_denied", "link_refused", "links_slow", "log_truncated",
-  "log_unusable", "membership_kept", "memory_nearly_full", "memory_used_elsewhere", "own_log_hangs",
-  "own_name_is_loopback", "port_blocked", "repair_blocked", "replica_memory_low", "request_too_large", "second_leader",
-  "session_rolled_back", "slow_flush", "snapshot_failed", "snapshot_skipped", "stands_still", "sync_failed",
-  "term_failed", "torn_tail_cut", "tree_restored", "voters_lack_room", "voters_unreached", "voters_without_data",
+  "clients_refused", "clock_disagrees", "cluster_client_only", "cluster_founded", "cluster_waiting", "damage_found",
+  "damage_repaired", "data_quarantined", "data_rolled_back", "data_untrusted", "digest_mismatch", "disk_full",
+  "disk_nearly_full", "dynamic_file_not_written", "file_ignored", "file_system_limited", "former_voters_missing",
+  "founding_wait_limited", "frame_dropped", "front_ended", "history_kept", "history_shortened", "id_claimed_twice",
+  "leader_is_far", "leader_is_slow", "leader_lacks_capacity", "leader_unreachable", "link_denied", "link_refused",
+  "links_slow", "log_truncated", "log_unusable", "membership_kept", "memory_nearly_full", "memory_used_elsewhere",
+  "own_log_hangs", "own_name_is_loopback", "port_blocked", "repair_blocked", "replica_memory_low", "request_too_large",
+  "second_leader", "session_rolled_back", "slow_flush", "snapshot_failed", "snapshot_skipped", "stands_still",
+  "sync_failed", "term_failed", "torn_tail_cut", "tree_restored", "voters_lack_room", "voters_unreached",
+  "voters_without_data",
 ]);
