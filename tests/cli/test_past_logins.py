@@ -37,7 +37,6 @@ LOGINS = {
 READERS = {
     "": {"digest", "sasl", "superuser", "both"},
     "sasl": {"sasl", "superuser", "both"},
-    "digest": {"digest", "both"},
 }
 """The logins that may read ``/hello``, for each required scheme."""
 

@@ -15,8 +15,11 @@ import dns.resolver
 import dns.rrset
 import pytest
 import trio
+from typer.testing import CliRunner
 
+from tests.kit.launcher import peer_table
 from tests.peer.links.situations import LINK_LOCAL, PRIVATE, PUBLIC, SITUATIONS, Machine
+from trioquorum.cli import app
 from trioquorum.net import own_name
 from trioquorum.net.own_name import resolve_for_listening
 
@@ -103,6 +106,17 @@ def test_public_address_needs_a_record(dns_server, tmp_path, answer):
 @pytest.mark.parametrize(("host", "is_own"), [("ZOO1.", True), ("zoo1.local", True), ("zoo1.example.org", False)])
 async def test_only_the_own_name_is_filtered(dns_server, host, is_own):
     assert await list_bindable([PRIVATE, PUBLIC], host) == [PRIVATE, PUBLIC][: 2 - is_own]
+
+
+def test_check_reports_a_name_with_only_an_unlisted_address(dns_server, tmp_path, monkeypatch):
+    def resolve(host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002
+        is_own = host in ("zoo1", b"zoo1") and not flags & socket.AI_NUMERICHOST
+        return getaddrinfo(PUBLIC if is_own else host, port, family, type, proto, flags)
+
+    getaddrinfo = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    (file := tmp_path / "peers.toml").write_text(peer_table(1, quorum="tcp://zoo1:2888", election="tcp://zoo1:3888"))
+    assert "add the line `ADDRESS zoo1`" in CliRunner().invoke(app, ["check", str(file)]).stderr
 
 
 async def test_listed_address_outlasts_an_outage_but_not_its_record(dns_server):

@@ -61,7 +61,7 @@ COMMANDS = [
     ("prompt <<< 'get /vault'", SESSION, "new-secret"),
     ("lock /vault-lock -- echo locked", SESSION, "locked"),
     ("export /vault/secret-child child.json", SESSION, ""),
-    ("import child.json --to /imported", SESSION, ""),
+    ("import child.json --to /imported --acls replace", SESSION, ""),
     ("create /created", SESSION, "/created"),
     ("set /created value", SESSION, ""),
     ("quota /created --count 5", SESSION, ""),
