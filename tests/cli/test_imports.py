@@ -19,9 +19,10 @@ NEVER = (
     r"pydantic|rich|pygments|kazoo|greenlet|structlog|asyncio|dns|importlib\.metadata|trioquorum\.(simulator|testing)"
 )
 TLS = r"cryptography|trioquorum\.(server|peer)\.(tls\w*|key_stores|certificate_checks)"
+XML = r"javaproperties|xml"
 ADMIN = r"h11|trioquorum\.(admin\.(?!settings)\w+|monitor|backup)"
 WEBSOCKET = r"trio_websocket|wsproto|trioquorum_transports\.websocket"
-NOT_IN_A_PLAIN_PEER = rf"{NEVER}|{TLS}|{ADMIN}|{WEBSOCKET}|trioquorum\.config\.zookeeper"
+NOT_IN_A_PLAIN_PEER = rf"{NEVER}|{XML}|{TLS}|{ADMIN}|{WEBSOCKET}|trioquorum\.config\.zookeeper"
 
 REPORT_AT_EXIT = "import atexit, sys; atexit.register(lambda: print('modules:', *sys.modules))\n"
 MAIN = "from trioquorum.cli import main; main()"
@@ -69,6 +70,10 @@ def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
     for i, offset in started.items():
         assert re.findall(rb"importing (.*)", ensemble.log(i).read_bytes()[offset:]) == []
         assert loaded(ensemble.log(i).read_text(), rf"{NOT_IN_A_PLAIN_PEER}|anyio|trioquorum\.client") == []
+
+
+def test_help_imports_no_properties_parser():
+    assert loaded(run(MAIN, "--help"), XML) == []
 
 
 @pytest.mark.parametrize("peer", ["Server(sys.argv[1])", "cluster(sys.argv[2], sys.argv[2:], sys.argv[1])"])

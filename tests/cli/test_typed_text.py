@@ -148,6 +148,11 @@ def test_script_from_a_file(scene, form):
         assert (result.exit_code, cause in result.stderr, scene.state(path)) == (2, True, {})
 
 
+def test_script_with_only_carriage_returns_is_refused(scene):
+    result = scene.run("prompt", input=b"# comment\rls /\r")
+    assert (result.exit_code, "carriage return" in result.stderr) == (2, True)
+
+
 def test_comment_of_a_script_may_be_latin_1(scene):
     assert scene.run("prompt", input="# für alle\nls /\n".encode("latin-1")).exit_code == 0
 

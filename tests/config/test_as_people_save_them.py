@@ -91,6 +91,11 @@ def test_latin_1_in_a_script_is_rejected_only_where_it_matters(load: Load, tmp_p
         load("")
 
 
+def test_script_with_only_carriage_returns_is_rejected(load: Load, tmp_path: Path) -> None:
+    (tmp_path / "java.env").write_bytes(b"# comment\rJVMFLAGS=-Dzookeeper.enforceQuota=true\r")
+    assert "only a carriage return" in refusal(load, tmp_path, "")
+
+
 def test_utf_16_file_is_rejected(tmp_path: Path) -> None:
     for name, read in {
         "zoo.cfg": load_zoo_cfg,

@@ -452,6 +452,13 @@ def test_properties_format_is_parsed(text: str, pairs: list[tuple[str, str, int]
     assert [tuple(entry) for entry in read_properties(text, "f")] == [(k, v, f"f:{n}") for k, v, n in pairs]
 
 
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(("line", "problem"), [("c=\\u12", r"\\u is not followed"), ("=3", "has no key")])
+def test_properties_error_has_its_line_number(newline: str, line: str, problem: str) -> None:
+    with pytest.raises(ConfigError, match=f"^f:5: {problem}"):
+        list(read_properties(newline.join(["# \\", "a=1\\", " 2", "", line]), "f"))
+
+
 @given(st.dictionaries(st.text("abc.=: #!\\ é", min_size=1), st.text("xyz=:# \\\té"), max_size=5))
 def test_escaped_properties_round_trip(properties: dict[str, str]) -> None:
     def escape(text: str) -> str:

@@ -66,6 +66,8 @@ def test_entrypoint_builds_config_from_official_image_variables(tmp_path):
             assert (
                 subprocess.run(health, env=variables, capture_output=True, check=False).stdout == b"Mode: standalone\n"
             )
+            (marked := tmp_path / "marked.cfg").write_text(f"clientPort={client}\r\n", encoding="utf-8-sig")
+            assert subprocess.check_output([*health, marked], env=variables) == b"Mode: standalone\n"
             assert ask(client, b"ruok") == b"imok"
             assert b"Mode: standalone" in ask(client, b"srvr")
         finally:

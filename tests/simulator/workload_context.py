@@ -23,7 +23,7 @@ Trouble = Callable[[MemoryEnsemble], Awaitable[None]]
 class EnsembleScene:
     """A workload context in which each client connects from a network node with its own name."""
 
-    quotas_enforced = False
+    quotas_enforced = True
     has_local_sessions = False
     has_java = False
 

@@ -27,7 +27,7 @@ from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.signatures import INHERIT_OPTIONS, build_command, command_signature
 from trioquorum.cli.znodes import paths
 from trioquorum.client import Client, State
-from trioquorum.config.text_file import decode_text, require_decoded
+from trioquorum.config.text_file import decode_text, require_decoded, require_line_feeds
 from trioquorum.errors import ConfigError, TrioquorumError
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.trio_thread import ThreadEnded, TrioThread
@@ -252,7 +252,8 @@ def _read_script_line(_prompt_text: str) -> str:
     """
     if not (data := sys.stdin.buffer.readline()):
         raise EOFError
-    return decode_text(data, "standard input", has_comments=True)
+    require_line_feeds(line := decode_text(data, "standard input", has_comments=True), "standard input")
+    return line
 
 
 def _reader(complete: Callable[[str, int], str | None]) -> Callable[[str], str]:

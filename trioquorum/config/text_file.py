@@ -34,6 +34,12 @@ def require_decoded(text: str, where: str) -> None:
         raise _not_utf_8(where)
 
 
+def require_line_feeds(text: str, source: object) -> None:
+    """Raise ``ConfigError`` if a line of a script ends with only a carriage return, which would join it to the next."""
+    if re.search(r"\r[^\r\n]", text):
+        raise ConfigError(f"{source}: has a line that ends with only a carriage return; save it with LF or CRLF")
+
+
 def read_text(path: Path) -> str:
     """Read a UTF-8 configuration file, and strip any byte-order mark.
 
@@ -50,11 +56,6 @@ def read_commented_text(path: Path) -> str:
         ConfigError: the file is missing, unreadable or not text.
     """
     return decode_text(_read(path), path, has_comments=True)
-
-
-def read_java_text(path: Path) -> tuple[str]:
-    """Return the result of ``read_commented_text`` as a tuple."""
-    return (read_commented_text(path),)
 
 
 def read_my_id(data_dir: Path) -> int | None:

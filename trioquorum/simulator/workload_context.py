@@ -76,7 +76,7 @@ class SimulatedWorkloadContext:
     @property
     def quotas_enforced(self) -> bool:
         """Whether servers refuse writes that exceed a hard quota."""
-        return self._run.plan.settings.get("quotas_enforced") is True
+        return self._run.plan.settings.get("quotas_enforced") is not False
 
     @property
     def has_local_sessions(self) -> bool:

@@ -4,8 +4,6 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-import javaproperties
-
 from trioquorum.config.text_file import require_decoded
 from trioquorum.errors import ConfigError
 
@@ -26,25 +24,30 @@ def read_properties(text: str, name: str, *, padding: str | None = None) -> Iter
     Raises:
         ConfigError: an entry has no key, an invalid escape, or text that was not UTF-8.
     """
-    for element, where in parse_elements(text, name):
-        if isinstance(element, javaproperties.KeyValue):
-            require_decoded(element.source, where)
-            if not element.key:
-                raise ConfigError(f"{where}: has no key before the =")
-            yield Entry(element.key.strip(padding), element.value.strip(padding), where)
+    for entry, source in read_logical_lines(text, name):
+        if entry is not None:
+            require_decoded(source, entry.where)
+            if not entry.key:
+                raise ConfigError(f"{entry.where}: has no key before the =")
+            yield Entry(entry.key.strip(padding), entry.value.strip(padding), entry.where)
 
 
-def parse_elements(text: str, name: str) -> Iterator[tuple[javaproperties.PropertiesElement, str]]:
-    """Yield each entry, comment and blank line of the file ``name``, with the location of its first line.
+def read_logical_lines(text: str, name: str) -> Iterator[tuple[Entry | None, str]]:
+    """Yield the unstripped entry and the source text of each line with its continuations. A comment has no entry.
 
     Raises:
         ConfigError: an escape is invalid.
     """
+    import javaproperties  # It imports XML and HTTP libraries, which a process without a zoo.cfg does not need.
+
     number = 1
     try:
-        for element in javaproperties.parse(text):
-            yield element, f"{name}:{number}"
-            number += len(re.findall("\r\n|\r|\n", element.source))
+        for line in javaproperties.parse(text):
+            if isinstance(line, javaproperties.KeyValue):
+                yield Entry(line.key, line.value, f"{name}:{number}"), line.source
+            else:
+                yield None, line.source
+            number += len(re.findall("\r\n|\r|\n", line.source))
     except javaproperties.InvalidUEscapeError:
         raise ConfigError(f"{name}:{number}: \\u is not followed by four hexadecimal digits") from None
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from trioquorum.config.checks import check_peers
-from trioquorum.config.zookeeper.properties import parse_elements, read_properties
+from trioquorum.config.zookeeper.properties import read_logical_lines, read_properties
 from trioquorum.config.zookeeper.servers import (
     CLIENT_KEYS,
     DYNAMIC_FILE_KEY,
@@ -119,9 +119,8 @@ _Line = tuple[str, str, str]
 
 def _logical_lines(text: str, file: Path) -> Iterator[_Line]:
     """Yield the key, value and source text of each line with its continuations. A comment has an empty key."""
-    for element, _ in parse_elements(text.removeprefix(_BYTE_ORDER_MARK), str(file)):
-        entry = next(read_properties(element.source, str(file)), None)
-        yield ("", "", element.source) if entry is None else (entry.key, entry.value, element.source)
+    for entry, source in read_logical_lines(text.removeprefix(_BYTE_ORDER_MARK), str(file)):
+        yield ("", "", source) if entry is None else (entry.key.strip(), entry.value.strip(), source)
 
 
 def _edit(text: str, lines: Sequence[_Line], changes: Mapping[str, str | None]) -> str:

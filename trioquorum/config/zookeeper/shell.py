@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from trioquorum.config.text_file import read_commented_text, require_decoded
+from trioquorum.config.text_file import read_commented_text, require_decoded, require_line_feeds
 from trioquorum.config.zookeeper.shell_syntax import (
     ASSIGNMENT,
     NAME,
@@ -110,7 +110,8 @@ class Shell:
             return
         self._active.append(file)
         try:
-            self._run_all(parse_script(read_commented_text(file), str(file)), conditional=conditional)
+            require_line_feeds(text := read_commented_text(file), file)
+            self._run_all(parse_script(text, str(file)), conditional=conditional)
         except RecursionError:
             raise ConfigError(f"{file}: is nested too deeply; simplify it") from None
         self._active.pop()
