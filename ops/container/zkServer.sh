@@ -32,7 +32,7 @@ import os, re, socket, sys
 
 def read(path):
     try:
-        with open(path, encoding="latin-1") as file:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
             return file.read()
     except OSError:
         return ""

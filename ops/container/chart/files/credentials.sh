@@ -21,7 +21,10 @@ write_jaas_file() (
     for file in /secrets/passwords/*; do
         [ -f "$file" ] || refuse "passwords.secret is empty; add a key for each user"
         name=${file##*/}
-        if [ "$(grep -c '' "$file")" != 1 ] || grep -qF -e '${' -e "$(printf '\r')" "$file"; then
+        if LC_ALL=C tr '\000' '\r' <"$file" | LC_ALL=C grep -q -e "$(printf '\r')" -e "^$(printf '\357\273\277')"; then
+            refuse "passwords.secret: the password of $name has a byte-order mark or CRLF, or is UTF-16; save it as plain UTF-8"
+        fi
+        if [ "$(grep -c '' "$file")" != 1 ] || grep -qF '${' "$file"; then
             refuse "passwords.secret: the password of $name must be one line without \${; choose another"
         fi
         case $name in
