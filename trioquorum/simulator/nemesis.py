@@ -91,6 +91,7 @@ class Nemesis:
         self.ever_damaged: set[int] = set()
         self.changing = False  # a change of the server lists is in progress
         self.frozen: set[int] = set()
+        self.on_process_change: Callable[[int, str], None] = lambda peer, state: None
         self.clock_skew_ms = 0  # upper bound on the skew caused by clock jumps
         self.first_fault_at = self.first_disconnecting_fault_at = math.inf
         self.detected_by = self.peer_faults_effective_until = 0.0
@@ -290,6 +291,7 @@ class Nemesis:
     def freeze(self, peer: int) -> None:
         """Pause all tasks of a peer, like SIGSTOP."""
         self.frozen.add(peer)
+        self.on_process_change(peer, "paused")
         self._freezes.setdefault(peer, []).append(trio.current_time())
         schedule().freeze(self.node(peer))
 
@@ -297,6 +299,7 @@ class Nemesis:
         """Resume a paused peer."""
         if peer in self.frozen:
             self.frozen.discard(peer)
+            self.on_process_change(peer, "resumed")
             schedule().thaw(self.node(peer))
             began, now = self._freezes[peer], trio.current_time()
             self.thawed_at[peer] = now
@@ -319,6 +322,7 @@ class Nemesis:
         """Cut a peer's power, if it is running."""
         if self.ensemble.peers[peer].running:
             self.ensemble.power_off(peer)
+            self.on_process_change(peer, "off")
             # Unpause the peer, so that its cancelled tasks can finish.
             self.thaw(peer)
 
