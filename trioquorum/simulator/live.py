@@ -28,6 +28,7 @@ from trioquorum.invariants import InvariantViolation
 from trioquorum.peer.run import Surroundings
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.process.lifecycle import explain
+from trioquorum.simulator.nemesis import FaultInjected
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import LineSink, Report, Trace, simulate
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
@@ -273,6 +274,10 @@ class RecordedTrace(Trace):
         """Add an event of ``peer`` (0 for the nemesis) to the trace and the recording."""
         super().add(time_s, peer, event)
         self._recorder.add(time_s, peer, event)
+
+    def note_process(self, peer: int, state: str) -> None:
+        """Record the state of a process, which a peer cannot report itself, and many faults do not name."""
+        self._recorder.add(trio.current_time(), 0, FaultInjected(fault="process", what=f"peer {peer} is {state}"))
 
 
 def simulate_recorded(plan: Plan, file: BinaryIO, tell: LineSink | None = None) -> tuple[Report, int]:

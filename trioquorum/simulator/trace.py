@@ -47,6 +47,9 @@ class Trace:
         if self._hash is not None:
             self._hash.update(line.encode() + b"\n")
 
+    def note_process(self, peer: int, state: str) -> None:
+        """Note that a peer's process is now ``off``, ``paused`` or ``resumed``. Only a recording needs to know."""
+
     def end(self) -> None:
         """Stop keeping events after a failure: the shutdown that follows explains nothing."""
         self._ended = True
