@@ -37,6 +37,8 @@ async def test_client_list_includes_addresses_and_ephemerals(tmp_path, shared):
         assert [(each.ephemerals, each.paths) for each in listing.clients] == [(1, ["/one"]), (PATHS_MAX + 1, [])]
         assert all(each.address.startswith("127.0.0.1:") for each in listing.clients)
         assert listing.left_out == 0
+        (found,) = list_clients(shared[-1], "127.0.0.1", f"/OTHER-{PATHS_MAX}").clients
+        assert (found.ephemerals, found.paths) == (PATHS_MAX + 1, [f"/other-{PATHS_MAX}"])
         assert list_clients(shared[-1], "10.0.0.1") == Problem(what="clients", reason=CLIENTS_HIDDEN_REASON)
 
 

@@ -44,7 +44,8 @@ class Started:
 
     def __init__(self, folder: Path, *words: str) -> None:
         self.folder = folder
-        command = [sys.executable, "-m", "trioquorum", *words, "--peers", "3", "--base-port", "0"]
+        command = [sys.executable, "-m", "trioquorum", *words, "--peers", "3"]
+        command += [] if "--base-port" in words else ["--base-port", "0"]
         self._log = (folder / "log").open("wb+")
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self._log, text=True)
         self.hosts, self.url = self._read()

@@ -1,6 +1,6 @@
 """Helpers that operate and inspect the web page."""
 
-from playwright.sync_api import expect
+from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Watched
 
@@ -50,6 +50,18 @@ FAINT = """() => {
     }
     return [...new Set(found)];
 }"""
+
+
+def expect_write(page: Page, text: str) -> None:
+    """Wait until the newest entry of the page's write log contains ``text``."""
+    expect(page.locator(".writes li").first).to_contain_text(text)
+
+
+def log_in(page: Page, secret: str) -> None:
+    """Log in with ``user:password``, and wait until the page has switched to that user's session."""
+    page.fill("#login", secret)
+    page.keyboard.press("Enter")
+    expect(page.locator(".login .user b")).to_have_text(secret.partition(":")[0])
 
 
 def choose(tree: Watched, path: str) -> None:

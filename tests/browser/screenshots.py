@@ -72,6 +72,7 @@ def take(page: Page, url: str, folder: Path) -> None:
     page.click("#tab-tree")
     for path in ("/", "/services", "/services/orders"):
         page.locator(f'.label[data-path="{path}"]').click()
+    page.fill(".data", '{"port": 8080, "weight": 5}')
     page.click(".znode button.main")
     page.click(".follow summary")
     page.wait_for_selector(".timeline li:nth-child(5)")

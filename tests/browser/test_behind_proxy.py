@@ -17,6 +17,7 @@ import trustme
 from playwright.sync_api import Browser, expect
 
 from tests.browser.conftest import Watched
+from tests.browser.kit import expect_write
 from tests.kit.launcher import WITHIN_S, wait_until
 from trioquorum.tools.local.ensemble import free_ports
 
@@ -32,8 +33,8 @@ DOCS = Path(__file__).parents[2] / "ops/docs/admin-port.md"
 TOKEN = "let-me-in.0123456789"
 
 
-def configuration(folder: Path, tls_port: int, admin_port: int) -> str:
-    """Return the manual's nginx configuration, with this test's ports and files."""
+def configuration(folder: Path, tls_port: int, admin_port: int, path: str) -> str:
+    """Return the manual's nginx configuration, with this test's ports, files and path."""
     found = re.search(r"```nginx\n(.*?)```", DOCS.read_text(), re.DOTALL)
     assert found is not None
     text = found[1]
@@ -41,6 +42,7 @@ def configuration(folder: Path, tls_port: int, admin_port: int) -> str:
         "listen 443": f"listen 127.0.0.1:{tls_port}",
         "zk.example.org;": "localhost;",
         "/etc/ssl/zk.example.org.": f"{folder}/proxy.",
+        "location / {": f"location {path}/ {{",
         "10.0.0.1:8081": f"127.0.0.1:{admin_port}",
     }
     for written, here in places.items():
@@ -71,14 +73,20 @@ def running(port: int, log: Path, *command: str) -> Iterator[None]:
 
 
 @pytest.fixture
-def proxy(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str, ssl.SSLContext]]:
+def path() -> str:
+    """The path below which nginx serves the admin port."""
+    return ""
+
+
+@pytest.fixture
+def proxy(tmp_path: Path, path: str, request: pytest.FixtureRequest) -> Iterator[tuple[str, ssl.SSLContext]]:
     """A standalone server behind nginx: the URL, and a context that trusts its certificate."""
     authority, (tls_port, admin_port) = trustme.CA(), free_ports(2)
     issued, context = authority.issue_cert("localhost"), ssl.create_default_context()
     authority.configure_trust(context)
     (tmp_path / "proxy.pem").write_bytes(b"".join(each.bytes() for each in issued.cert_chain_pems))
     (tmp_path / "proxy.key").write_bytes(issued.private_key_pem.bytes())
-    (tmp_path / "nginx.conf").write_text(configuration(tmp_path, tls_port, admin_port))
+    (tmp_path / "nginx.conf").write_text(configuration(tmp_path, tls_port, admin_port, path))
     (tmp_path / "token").write_text(TOKEN)
     url = f"https://localhost:{tls_port}"
     serve = [sys.executable, "-m", "trioquorum", "serve", "--data-dir", str(tmp_path / "data"), "--port", "0"]
@@ -88,7 +96,7 @@ def proxy(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[str,
         running(admin_port, tmp_path / "server.log", *serve),
         running(tls_port, tmp_path / "nginx.log", str(NGINX), "-p", str(tmp_path), "-c", str(tmp_path / "nginx.conf")),
     ):
-        yield url, context
+        yield url + path, context
 
 
 @pytest.mark.parametrize("proxy", ["no token"], indirect=True)
@@ -112,6 +120,7 @@ def test_proxy_accepts_large_restore_upload(proxy: tuple[str, ssl.SSLContext]) -
         assert b'"command": "restore"' in answer.read()
 
 
+@pytest.mark.parametrize("path", ["", "/zookeeper"])
 def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLContext], browser: Browser) -> None:
     url, trust = proxy
     with urlopen(f"{url}/live", context=trust, timeout=WITHIN_S) as answer:
@@ -134,6 +143,16 @@ def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLConte
     watched.tab("tree")
     expect(watched.page.locator(".at-session")).to_contain_text("session 0x")
     expect(watched.page.locator('.label[data-path="/zookeeper"]')).to_be_visible()
+    watched.page.click('.label[data-path="/"]')
+    watched.page.fill(".child-name", "made")
+    watched.page.click(".creation button")
+    watched.page.click('.label[data-path="/made"]')
+    watched.page.click("#znode-history")
+    expect(watched.page.locator(".changes li")).to_have_count(1)
+    watched.page.click("#znode-data")
+    watched.page.get_by_role("button", name="Delete…").click()
+    watched.page.get_by_role("button", name="Delete 1 znode").click()
+    expect_write(watched.page, "1 znode deleted")
     context.close()
     assert watched.problems == []
-    assert {each.partition(":")[0] for each in requests} <= {"https", "wss"}
+    assert [each for each in requests if not each.startswith(f"{url}/")] == []

@@ -129,6 +129,7 @@ def test_long_similar_names_look_different(tree: Watched, client: Any) -> None:
     names = [f"{LONG}-{number:010d}" for number in (8, 9, 18, 19, 20)]
     names += [f"{'m' * 100}{word}{'m' * 100}" for word in ("eu", "us")]
     names += [f"{letter}{'z' * 200}" for letter in "ab"]
+    names += [f"service-orders-{word}-{'x' * 60}-{number}" for word in ("eu", "us") for number in (1, 2)]
     for name in names:
         client.create(f"/similar/{name}", ephemeral=True, makepath=True)
     go(tree, "/similar")

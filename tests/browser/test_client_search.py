@@ -13,6 +13,8 @@ from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
+ROWS_MAX = 200
+
 
 @pytest.mark.parametrize("count", [CLIENTS_MAX + 20, pytest.param(5000, marks=pytest.mark.nightly)])
 def test_search_finds_the_last_of_many_clients(blank, tmp_path, count):
@@ -35,13 +37,17 @@ def test_search_finds_the_last_of_many_clients(blank, tmp_path, count):
         search, rows = page.get_by_label("Find a client"), page.locator(".clients tbody tr")
         status = page.get_by_text("clients, as they are now")
         expect(status).to_have_text(
-            f"{CLIENTS_MAX} of {count} clients, as they are now; {count - CLIENTS_MAX} are not listed"
+            f"{ROWS_MAX} of {count} clients, as they are now; {count - ROWS_MAX} are not listed"
         )
+        first = rows.first.element_handle()
+        with wire.open_session(client, 40_000, WITHIN_S)[0]:
+            expect(status).to_contain_text(f"of {count + 1} clients")
+        assert first.evaluate("(row) => row.isConnected"), "a refresh has rebuilt the rows"
         search.press_sequentially(f"{session.id:#x}")
         expect(status).to_have_text(f"1 of {count} clients, as they are now")
         expect(rows).to_contain_text(f"127.0.0.1:{sock.getsockname()[1]}")
         search.fill("x" * 5000)
         expect(status).to_have_text(f"0 of {count} clients, as they are now")
         search.fill("")
-        expect(rows).to_have_count(CLIENTS_MAX)
+        expect(rows).to_have_count(ROWS_MAX)
         assert not blank.problems

@@ -9,90 +9,11 @@ from kazoo.client import KazooClient
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from tests.browser.kit import expect_write
 from tests.kit.launcher import WITHIN_S
 from tests.kit.samples import sample
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The view of one znode: whatever is slow, or odd, what somebody wrote stays as it is. Without any server.
-
-PLAYED = """
-    const { NodeView } = await import("/views/node.js");
-    const stat = (version) => ({ czxid: 1n, mzxid: 1n, pzxid: 1n, ctime: 0, mtime: 0, version, cversion: 0, aversion: 0,
-        ephemeralOwner: 0n, dataLength: 0, numChildren: 0 });
-    const data = { "/a": ["one", 0], "/b": ["two", 0] };
-    const read = (path) => ({ data: new TextEncoder().encode(data[path][0]), stat: stat(data[path][1]) });
-    let answer;
-    const session = {
-        getData: async (path) => read(path),
-        getACL: async () => ({ acl: [], stat: stat(0) }),
-        getChildren: async () => ({ children: [] }),
-        setData: (path, bytes, version) => new Promise((resolve, reject) => {
-            answer = async () => {
-                if (version !== data[path][1]) reject(Object.assign(new Error("another version"), { code: -103 }));
-                data[path] = [new TextDecoder().decode(bytes), version + 1];
-                resolve({ zxid: 2n, stat: stat(version + 1) });
-                await new Promise((done) => setTimeout(done, 50));
-            };
-        }),
-    };
-    document.body.innerHTML = "<div></div>";
-    const root = document.body.firstChild;
-    const tell = { toast() {}, changed() {}, gone() {} };
-    const view = new NodeView(root, { root: document.createElement("p"), follow() {}, at() {} }, tell);
-    view.session = session;
-    const shown = () => root.querySelector(".data").value;
-    const type = (text) => {
-        root.querySelector(".data").value = text;
-        root.querySelector(".data").dispatchEvent(new Event("input"));
-    };
-    const save = () => root.querySelector("button.main").click();
-    const problem = () => !(root.querySelector(".problem")?.hidden ?? true);
-"""
-
-
-def played(page: Page, script: str) -> Any:
-    """Run ``script`` against a view of /a and /b, and return its result."""
-    return page.evaluate("async () => {" + PLAYED + script + "}")
-
-
-def test_text_typed_during_save_is_kept(modules: Page) -> None:
-    found = played(
-        modules,
-        """
-        await view.show("/a");
-        type("one, two");
-        save();
-        type("one, two, three");
-        await answer();
-        const kept = [shown(), problem(), data["/a"][0]];
-        save();
-        await answer();
-        return [...kept, shown(), problem(), data["/a"][0]];
-        """,
-    )
-    assert found == ["one, two, three", False, "one, two", "one, two, three", False, "one, two, three"]
-
-
-def test_save_completion_does_not_affect_other_node(modules: Page) -> None:
-    found = played(
-        modules,
-        """
-        await view.show("/a");
-        type("saved");
-        save();
-        await view.show("/b");
-        type("edited");
-        await answer();
-        view.again();
-        await new Promise((done) => setTimeout(done, 50));
-        const kept = shown();
-        await view.show("/a");
-        return [kept, shown(), problem()];
-        """,
-    )
-    assert found == ["edited", "saved", False]
 
 
 @pytest.mark.parametrize("name", ["\ufeffname", "na\ufeffme"])
@@ -135,19 +56,22 @@ ACL = [
 def test_acl_editor_keeps_entries_and_hashes_new_passwords(modules: Page, digest: str, name: str, size: int) -> None:
     saved = modules.evaluate(
         """async ([acl, digest, wanted, size]) => {
-            const { aclEditor } = await import("/views/acl.js");
+            const { AclForm } = await import("/views/acl.js");
             const known = (name) => { if (name !== wanted) throw new Error(name); };
             const subtle = { digest: async (name) => { known(name); return new Uint8Array(size).buffer; } };
             Object.defineProperty(crypto, "subtle", { value: subtle });
-            const { promise, resolve, reject } = Promise.withResolvers();
-            const editor = aclEditor(acl, resolve, (problem) => reject(new Error(problem)), digest);
-            document.body.append(editor);
-            editor.querySelector("[aria-label='Add an entry']").click();
-            const row = editor.querySelector("tbody tr:last-child");
+            const { promise, resolve } = Promise.withResolvers();
+            const socket = { send: (request) => resolve(JSON.parse(request).acl), close() {} };
+            const open = () => (setTimeout(() => socket.onopen()), socket);
+            const form = new AclForm({ connected() {}, addEventListener() {}, open, login: {} }, digest, () => {});
+            form.show(acl);
+            const stored = await form.entries();
+            form.root.querySelector("[aria-label='Add an entry']").click();
+            const row = form.root.querySelector("tbody tr:last-child");
             row.querySelector("select").value = "digest";
             row.querySelector(".acl-id").value = "cleo:secret";
-            editor.querySelector("#save-acl").click();
-            return await promise;
+            form.entries();
+            return [...stored, ...await promise]; // The peer receives only the typed row, without its password.
         }""",
         [ACL, digest, name, size],
     )
@@ -200,7 +124,7 @@ def test_oversized_value_shows_error_and_stays_in_editor(opened: Watched, client
     expect(page.locator(".data")).to_have_value("before")
     page.locator(".upload").set_input_files({"name": "big", "mimeType": "text/plain", "buffer": b"x" * 1_100_000})
     page.click(".znode button.main")
-    expect(page.locator(".toast", has_text="jute.maxbuffer")).to_be_visible()
+    expect_write(page, "jute.maxbuffer")
     expect(page.locator(".value")).to_contain_text("1.1 MB")
     assert client.get("/small")[0] == b"before"
     client.delete("/small")

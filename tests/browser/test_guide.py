@@ -111,6 +111,7 @@ def test_election_and_synchronization(fresh):
     click(page, "Newer")
     expect(page.locator(".rounds")).to_contain_text("gets a DIFF")
     expect(page.locator(".seq-elected .mark-text")).to_have_text(f"finds {fresh.leader()}")
+    expect(page.locator(".round", has_text="gets a DIFF").locator("h2")).not_to_have_text("Before the first round")
     assert_accessible(page)
 
     for act, shown in (
@@ -123,9 +124,8 @@ def test_election_and_synchronization(fresh):
         page.wait_for_selector(shown)
         assert page.evaluate(POSITIONS) == positions
 
-    rejoin = page.locator("#which").input_value()
     page.locator("#replay").click()
-    expect(page.locator("#which")).not_to_have_value(rejoin)
+    expect(page.locator("#which option:checked")).not_to_contain_text("joined")
 
 
 @pytest.mark.parametrize("screen", [LAPTOP, PHONE], ids=["laptop", "phone"])

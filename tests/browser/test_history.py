@@ -162,6 +162,8 @@ def test_simulation_recording_shows_crashes_and_partitions(opened: Watched, tmp_
     cuts = page.locator(".cut[data-cut]").evaluate_all("(all) => all.map((it) => it.dataset.cut)")
     assert cuts == ["1-2", "2-3"]
     expect(page.locator(".struck")).to_contain_text("partition: 2 | 1 3")
+    label, first = (page.locator(it).bounding_box() for it in (".struck", '.peer[data-peer="1"] .body'))
+    assert label["x"] + label["width"] <= first["x"]
     scrub(page, 3500)
     assert shown(opened) == ["leading", "following", "following"]
     expect(page.locator(".cut[data-cut]")).to_have_count(0)

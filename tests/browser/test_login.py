@@ -77,15 +77,19 @@ def log_in(page, text):
 def test_sasl_user_reads_the_tree_its_history_and_a_subtree(remote_browser, tmp_path, scheme, host):
     with tree_tab(remote_browser, tmp_path, scheme, host) as (page, _):
         log_in(page, "billing:wrong")
-        expect(page.locator(".toast").last).to_contain_text("unknown user or wrong password")
+        expect(page.locator(".login-problem")).to_contain_text("unknown user or wrong password")
+        expect(page.locator(".stale-note:visible")).to_contain_text("Log in to see the znodes")
         log_in(page, "other:x")
+        expect(page.locator(".user")).to_have_text("Logged in as other")
         page.click('.label[data-path="/billing"]')
         expect(page.locator(".znode .problem")).to_contain_text("no permission")
 
         log_in(page, f"billing:{PASSWORD}")
+        expect(page.locator(".user")).to_have_text("Logged in as billing")
+        page.click('.label[data-path="/billing"]')
         expect(page.locator(".data")).to_have_value("new value")
         log_in(page, "billing:wrong")
-        expect(page.locator(".toast").last).to_contain_text("unknown user or wrong password")
+        expect(page.locator(".login-problem")).to_contain_text("unknown user or wrong password")
         expect(page.locator(".at-session")).to_contain_text("session 0x")
 
         page.get_by_role("button", name="Export…").click()
@@ -100,15 +104,15 @@ def test_password_is_not_sent_over_plain_http_and_the_session_does_not_redial(re
     with tree_tab(remote_browser, tmp_path, "http", REMOTE) as (page, sessions):
         page.clock.install()
         log_in(page, f"billing:{PASSWORD}")
-        expect(page.locator(".toast").last).to_contain_text(
+        expect(page.locator(".login-problem")).to_contain_text(
             "The password was not sent: a SASL login needs HTTPS or loopback"
         )
         assert len(sessions) == 1
 
         page.select_option("#login-scheme", "digest")
         log_in(page, "made:up")
-        expect(page.locator(".toast").last).to_contain_text("this server requires authentication with sasl")
+        expect(page.locator(".login-problem")).to_contain_text("This server requires authentication with sasl")
         expect(page.locator(".at-session")).to_have_text("this server requires authentication with sasl")
         page.clock.run_for(5000)
         page.evaluate("fetch('/live').then((response) => response.text())")
-        assert len(sessions) == 3, "one more with the digest login, and one without it"
+        assert len(sessions) == 2, "only the digest login has opened another one"

@@ -348,6 +348,15 @@ def test_bytes_text_and_json_conversions_are_lossless(modules: Page) -> None:
     assert none == [None, None]
 
 
+def test_hexadecimal_words_are_never_joined_into_another_byte(modules: Page) -> None:
+    cases = {"0x1 0x2": [1, 2], "0x0102 ff": [1, 2, 255], " 0A\n0b ": [10, 11], "1 2": None, "10x2": None, "0x": None}
+    script = """
+        const { fromHex } = await import("/model/bytes.js");
+        return given.map(fromHex).map((bytes) => bytes && [...bytes]);
+    """
+    assert dict(zip(cases, run(modules, script, *cases), strict=True)) == cases
+
+
 def test_line_endings_are_preserved(modules: Page) -> None:
     """Files from Windows use CR LF, which a text field does not preserve."""
     script = """

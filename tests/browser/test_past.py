@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
+from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
-from tests.browser.kit import choose
+from tests.browser.kit import choose, expect_write, log_in
 from tests.kit.launcher import WITHIN_S
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
@@ -43,6 +44,7 @@ def test_old_version_can_be_restored(tree: Watched, client: Any) -> None:
     expect(entries.first.locator(".went")).to_have_text("-max = 5")
     expect(entries.first.locator(".came")).to_have_text("+max = 500")
     entries.nth(1).locator("button").click()
+    page.get_by_role("button", name="Replace the value").click()
     expect(page.locator(".data")).to_have_value("max = 5")
     expect(entries).to_have_count(3)
     client.sync("/limits")
@@ -72,7 +74,8 @@ def test_deleted_znode_can_be_restored(tree: Watched, client: Any) -> None:
     page.click("#znode-history")
     client.delete("/gone")
     expect(page.locator(".changes li")).to_have_count(2)
-    page.locator(".changes li button").click()
+    page.get_by_role("button", name="Put this value back").click()
+    page.get_by_role("button", name="Create it again").click()
     expect(page.locator(".data-hex")).to_have_value("ff 00")
     client.sync("/gone")
     assert client.get("/gone")[0] == b"\xff\x00"
@@ -99,8 +102,9 @@ def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Wa
     expect(page.locator(".past .burst")).to_contain_text(re.compile(r"deleted 13 znodes between .* UTC and .* UTC"))
     assert shlex.split(page.locator(".past .command").inner_text())[:4] == ["trioquorum", "undo", "/it's", "--at"]
     page.screenshot(path=tmp_path / "history.png")
-    page.get_by_role("button", name="Put this version back").click()
-    expect(page.locator(".toast").last).to_contain_text("was created again")
+    page.get_by_role("button", name="Put this value back").click()
+    page.get_by_role("button", name="Create it again").click()
+    expect_write(page, "was created again")
     assert client.create("/it's/job-", sequence=True) == "/it's/job-0000000012"
 
 
@@ -120,6 +124,78 @@ def test_slider_shows_past_subtree_states(tree: Watched, client: Any) -> None:
     expect(rows).to_have_text(["/park ", "/park/tree oak"])
     expect(page.locator(".old-tree .changed")).to_have_text("/park/tree oak")
     expect(page.locator(".past-tree .moment")).to_contain_text("/park/tree: ")
+
+
+ANN_ONLY = [make_digest_acl("ann", "secret", all=True)]
+
+
+def test_deleted_subtree_is_restored_as_it_was_before_its_first_deletion(tree: Watched, client: Any) -> None:
+    for path in ("/shop", "/shop/a", "/shop/a/b"):
+        client.create(path, path.encode())
+    choose(tree, "/shop")
+    client.delete("/shop", recursive=True)
+    page = tree.page
+    page.click("#znode-subtree")
+    expect(page.locator(".old-tree li")).to_have_count(3)
+    expect(page.locator(".moment")).to_have_text("/shop just before it was deleted")
+    page.click("#znode-history")
+    page.get_by_role("button", name="Restore the subtree").click()
+    expect(page.locator("dialog li")).to_have_text(["create /shop", "create /shop/a", "create /shop/a/b"])
+    assert client.exists("/shop") is None
+    page.get_by_role("button", name="Restore 3 znodes").click()
+    expect_write(page, "Saved: an earlier state of /shop")
+    client.sync("/")
+    assert client.get("/shop/a/b")[0] == b"/shop/a/b"
+
+
+@pytest.mark.parametrize(("answer", "acl"), [("Keep the current", ANN_ONLY), ("Replace them", OPEN_ACL_UNSAFE)])
+def test_restoring_a_state_asks_whether_to_keep_the_acls(tree: Watched, client: Any, answer: str, acl: Any) -> None:
+    path, page = client.create("/asks-", b"good", sequence=True), tree.page
+    client.add_auth("digest", "ann:secret")
+    client.set(path, b"bad")
+    client.set_acls(path, ANN_ONLY)
+    log_in(page, "ann:secret")
+    choose(tree, path)
+    page.click("#znode-subtree")
+    expect(page.locator(".old-tree li")).to_have_text([f"{path} bad"])
+    page.locator(".past-tree .time").press("Home")
+    page.get_by_role("button", name="Restore this state").click()
+    expect(page.locator("dialog")).to_contain_text(f"The ACL of {path} would change")
+    expect(page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
+    page.get_by_label(answer).check()
+    page.get_by_role("button", name="Restore 1 znode").click()
+    expect_write(page, "Saved")
+    client.sync(path)
+    assert (client.get(path)[0], client.get_acls(path)[0]) == (b"good", acl)
+
+
+def test_past_acl_is_put_back_and_a_deleted_secret_does_not_return_open(tree: Watched, client: Any) -> None:
+    page, shared = tree.page, [*ANN_ONLY, make_digest_acl("ben", "secret", read=True)]
+    client.add_auth("digest", "ann:secret")
+    client.create("/key", b"secret")
+    client.set_acls("/key", ANN_ONLY)
+    client.set_acls("/key", shared)
+    log_in(page, "ann:secret")
+    choose(tree, "/key")
+    page.click("#znode-history")
+    page.get_by_role("button", name="Put this ACL back").nth(1).click()
+    page.click("#save-acl")
+    expect_write(page, "Saved: the ACL of /key")
+    client.sync("/key")
+    assert client.get_acls("/key")[0] == ANN_ONLY
+
+    client.delete("/key")
+    expect(page.locator(".znode")).to_contain_text("/key is deleted")
+    page.click("#znode-history")
+    expect(page.locator(".changes li")).to_have_count(5)
+    page.get_by_role("button", name="Put this value back").click()
+    expect(page.locator("dialog")).to_contain_text("Choose the ACLs above")
+    expect(page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
+    page.get_by_label("the ACL that it had last").check()
+    page.get_by_role("button", name="Create it again").click()
+    expect_write(page, "was created again")
+    client.sync("/key")
+    assert (client.get("/key")[0], client.get_acls("/key")[0]) == (b"secret", ANN_ONLY)
 
 
 def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
@@ -155,4 +231,4 @@ def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
             return [entries, Number(tree.root.querySelector("input").max)];
         }"""
     )
-    assert shown == [2, 1]
+    assert shown == [2, 2]  # The slider has a third position, just before the deletion.

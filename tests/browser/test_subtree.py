@@ -11,6 +11,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from playwright.sync_api import expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from tests.browser.kit import expect_write, log_in
 from tests.kit.launcher import WITHIN_S
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
@@ -51,9 +52,7 @@ def tree(opened: Watched, client: Any) -> Watched:
     """The tree browser at /shop, logged in as ann."""
     del client
     go(opened, "/shop")
-    opened.page.fill("#login", "ann:secret")
-    opened.page.keyboard.press("Enter")
-    expect(opened.page.locator(".toast")).to_contain_text("Logged in")
+    log_in(opened.page, "ann:secret")
     return opened
 
 
@@ -79,14 +78,14 @@ def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
     press(tree, "Copy or move…")
     expect(dialog).to_contain_text("5 znodes with 17 B of data")
     expect(dialog.locator("li")).to_have_text("/shop/empty/lock")
-    dialog.get_by_label("To").fill("/shop/empty")
+    dialog.get_by_role("textbox").fill("/shop/empty")
     expect(dialog).to_contain_text("/shop/empty exists already")
     expect(dialog.get_by_role("button")).to_have_text(["Cancel"])
-    dialog.get_by_label("To").fill("/none/shop")
-    expect(dialog).to_contain_text("there is no znode /none; create it first")
-    dialog.get_by_label("To").fill("/copy")
+    dialog.get_by_role("textbox").fill("/none/shop")
+    expect(dialog).to_contain_text("There is no znode /none; create it first")
+    dialog.get_by_role("textbox").fill("/copy")
     press(tree, "Copy 5 znodes")
-    expect(tree.page.locator(".toast").last).to_contain_text("5 znodes copied to /copy")
+    expect_write(tree.page, "5 znodes copied to /copy")
     assert held(client, "/copy") == SHOP
     assert client.get_acls("/copy/bytes")[0] == GUARDED
     assert held(client, "/shop") == SHOP | {"/empty/lock": b""}
@@ -94,9 +93,9 @@ def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
     expect(tree.page.locator(".znode h2")).to_have_text("/copy")
     go(tree, "/shop")
     press(tree, "Copy or move…")
-    dialog.get_by_label("To").fill("/moved")
+    dialog.get_by_role("textbox").fill("/moved")
     press(tree, "Move 5 znodes")
-    expect(tree.page.locator(".toast").last).to_contain_text("5 znodes moved to /moved")
+    expect_write(tree.page, "5 znodes moved to /moved")
     assert held(client, "/moved") == SHOP
     assert held(client, "/shop") == {"": b"open", "/empty": b"", "/empty/lock": b""}, "what the lock needs stays"
 
@@ -104,7 +103,7 @@ def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
 def test_refused_copy_names_its_cause_and_writes_nothing(tree: Watched, client: Any) -> None:
     client.create("/sealed", acl=[make_acl("world", "anyone", read=True)])
     press(tree, "Copy or move…")
-    tree.page.locator("dialog").get_by_label("To").fill("/sealed/copy")
+    tree.page.locator("dialog").get_by_role("textbox").fill("/sealed/copy")
     expect(tree.page.locator("dialog")).to_contain_text("/sealed: not allowed: creating its children needs the CREATE")
     expect(tree.page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
 
@@ -144,18 +143,23 @@ def test_export_and_import_subtree(tree: Watched, client: Any) -> None:
     client.delete("/shop/empty", recursive=True)
     go(tree, "/shop")
     choose(tree, content)
-    dialog.get_by_label("To").fill("/shop")
+    dialog.get_by_role("textbox").fill("/shop")
     expect(dialog).to_contain_text("2 znodes will be skipped")
     press(tree, "Import 2 znodes, skip 2")
-    expect(page.locator(".toast").last).to_contain_text("2 znodes imported")
+    expect_write(page, "2 znodes imported")
     assert held(client, "/shop") == SHOP | {"/größe": b"changed"}
     choose(tree, content)
-    dialog.get_by_label("To").fill("/shop")
+    dialog.get_by_role("textbox").fill("/shop")
     expect(dialog).to_contain_text("/shop/größe: it exists with other data")
     expect(dialog.get_by_role("button")).to_have_text(["Cancel"])
     dialog.get_by_label("Overwrite what exists").check()
+    expect(dialog).to_contain_text("The ACL of /shop/bytes would change")
+    expect(dialog.get_by_role("button")).to_have_text(["Cancel"])
+    dialog.get_by_label("Keep the current ACLs").check()
+    expect(dialog.get_by_role("button")).to_have_text(["Cancel", "Import 1 znode"])
+    dialog.get_by_label("Replace them").check()
     press(tree, "Import 2 znodes")
-    expect(page.locator(".toast").last).to_contain_text("2 znodes imported to /shop.")
+    expect_write(page, "2 znodes imported to /shop.")
     assert held(client, "/shop") == SHOP
     assert client.get_acls("/shop/bytes")[0] == GUARDED
 
@@ -186,7 +190,7 @@ def test_invalid_import_file_is_rejected_without_writes(tree: Watched, client: A
     dialog = tree.page.locator("dialog")
     for reason, content in BAD_FILES.items():
         choose(tree, content)
-        expect(dialog).to_contain_text(reason)
+        expect(dialog).to_contain_text(reason, ignore_case=True)
         expect(dialog.get_by_role("button")).to_have_text(["Cancel"])
         press(tree, "Cancel")
     assert held(client, "/shop") == SHOP
@@ -205,7 +209,7 @@ def test_a_copy_behaves_like_the_original(tree: Watched, client: Any) -> None:
         press(tree, "Copy or move…")
         tree.page.locator("dialog input").fill("/copy")
         press(tree, "Copy 10 znodes")
-        expect(tree.page.locator(".toast").last).to_contain_text("10 znodes copied")
+        expect_write(tree.page, "10 znodes copied")
         assert held(client, "/copy") == held(client, "/shop")
         assert client.get_acls("/copy/empty")[0] == read_only
         assert client.get_acls("/copy/jobs")[0] == OPEN_ACL_UNSAFE
@@ -236,7 +240,7 @@ def test_acl_is_applied_recursively(tree: Watched, client: Any) -> None:
     press(tree, "Save for the subtree…")
     expect(dialog).not_to_contain_text("lock yourself out")
     press(tree, "Save for 5 znodes")
-    expect(page.locator(".toast").last).to_contain_text("5 znodes have the new ACL")
+    expect_write(page, "5 znodes have the new ACL")
     expect(page.locator(".acl-summary")).to_contain_text("digest:ann:")
     client.sync("/shop")
     for part in SHOP:

@@ -11,7 +11,7 @@ from kazoo.security import make_digest_acl
 from playwright.sync_api import expect
 
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Watched
-from tests.browser.kit import choose
+from tests.browser.kit import choose, expect_write, log_in
 from tests.kit.launcher import WITHIN_S
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
@@ -39,10 +39,11 @@ def test_create_edit_watch_and_delete_znode(tree: Watched, client: Any) -> None:
     page.click('.label[data-path="/"]')
     page.fill(".child-name", "a/b")
     page.click(".creation button")
-    expect(page.locator(".toast")).to_contain_text('"a/b" is not a valid name')
+    expect_write(page, '"a/b" is not a valid name')
     page.fill(".child-name", "made")
     page.fill('[aria-label="Data of the child"]', "by the page")
     page.click(".creation button")
+    expect_write(page, "Saved: the new znode /made")
     choose(tree, "/made")
     client.sync("/made")
     assert client.get("/made")[0] == b"by the page"
@@ -186,8 +187,7 @@ def test_session_leaves_stalled_peer_before_expiry(tree: Watched, client: Any) -
     page = tree.page
     client.add_auth("digest", "ben:secret")
     client.create("/kept", b"for ben only", acl=[make_digest_acl("ben", "secret", all=True)])
-    page.fill("#login", "ben:secret")
-    page.keyboard.press("Enter")
+    log_in(page, "ben:secret")
     choose(tree, "/kept")
     page.locator(".znode").get_by_role("button", name="Watch").click()
     expect(page.locator(".znode").get_by_role("button", name="Watched")).to_be_visible()

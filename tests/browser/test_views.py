@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
@@ -98,6 +99,14 @@ def test_election_is_grouped_by_round(modules: Page) -> None:
     assert sections == ["before", 2, "before", *[2] * 7, "after", "after", "after"]
 
 
+def test_quick_rejoin_comes_after_the_vote(modules: Page) -> None:
+    end_ms = STORY[-1].wall_ms
+    rejoin = at((end_ms + 500, 4, looks()), (end_ms + 501, 4, replace(begins(4), round=1)))
+    (election,) = in_the_page(modules, [*STORY, *rejoin])
+    assert [it["round"] for it in election["rounds"]] == [2]
+    assert [step["section"] for step in election["steps"][-2:]] == ["after", "after"]
+
+
 def test_repeated_notifications_collapse_until_vote_changes(modules: Page) -> None:
     old = hears(2, 2, outcome="ignored: older round")
     timed_events = at(
@@ -136,6 +145,23 @@ def test_elections_are_separated_and_show_their_cause(modules: Page) -> None:
     assert sorted(second["lives"]) == [[1, "serving"], [2, "serving"]]
     assert first["over"]
     assert not second["over"]
+
+
+def test_election_after_a_peer_was_left_behind_gets_its_own_entry(modules: Page) -> None:
+    """Peer 3 is cut off, and looks for a leader throughout. Then the successor of its leader is lost too."""
+
+    def election(ms: int, epoch: int) -> list[tuple[int, int, Event]]:
+        steps = [(1, looks()), (2, looks()), (1, begins(1)), (2, begins(2)), (1, elected()), (2, elected())]
+        steps += [(peer, replace(serves(role), epoch=epoch)) for peer, role in ((2, "leader"), (1, "follower"))]
+        return [(ms + number, peer, event) for number, (peer, event) in enumerate(steps)]
+
+    for cut_off_ms in (1500, 6000):
+        old = [(0, 3, replace(serves("leader"), leader=3, epoch=1)), (cut_off_ms, 3, looks())]
+        story = at(*sorted([*old, *election(1000, 2), *election(9000, 3)], key=lambda it: it[0]))
+        shown = in_the_page(modules, story)
+        assert [it["began_ms"] for it in shown] == [it.began_ms for it in group_elections(story)]
+        assert (shown[0]["began_ms"], shown[-1]["began_ms"]) == (1000, 9000)
+        assert "epoch 3 began after 6 ms" in shown[-1]["summary"]
 
 
 def said(page: Page) -> set[str]:
@@ -288,6 +314,9 @@ def test_event_log_filters(opened: Watched) -> None:
     page.fill('[aria-label="Filter by words"]', "ELECTED in round")
     expect(page.locator('.log tbody tr:not([data-event="elected"])')).to_have_count(0)
     expect(rows.first).to_contain_text("a quorum agrees")
+    for text in rows.evaluate_all("(all) => all.slice(0, 1).map((it) => it.innerText.replace(/\\s+/g, ' '))"):
+        page.fill('[aria-label="Filter by words"]', text)  # its time, its peer and its sentence
+        expect(rows).to_have_count(1)
     zxid = page.locator(".log .told-zxid")
     page.fill('[aria-label="Filter by words"]', "has committed")
     page.get_by_role("tabpanel").get_by_label("transactions").check()

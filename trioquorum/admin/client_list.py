@@ -1,6 +1,7 @@
 """The page's list of connected clients, with the ephemeral znodes of each."""
 
 from collections.abc import Collection
+from itertools import islice
 from typing import Final
 
 from trioquorum.admin.feed import (
@@ -43,8 +44,11 @@ def list_clients(shared: ClientSide | None, ip: str, search: str = "") -> Client
     hides_paths, hides_users = (refusal(shared.config, word, ip) for word in ("dump", "wchp"))
 
     def visible_paths(client: ClientState) -> Collection[str]:
-        paths = owned.get(client.session, ())
-        return () if hides_paths or len(paths) > PATHS_MAX else paths
+        """Return all paths of a client that has few, and otherwise the first ones that match."""
+        paths = () if hides_paths else owned.get(client.session, ())
+        if len(paths) <= PATHS_MAX:
+            return paths
+        return list(islice((path for path in paths if search in path.lower()), PATHS_MAX)) if search else ()
 
     def visible_identities(client: ClientState) -> list[str]:
         names = [] if hides_users else identity_names(client.auth)

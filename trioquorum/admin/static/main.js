@@ -1,5 +1,5 @@
 // The entry point of the page: connects the peers' event streams to the model, and the model to the views.
-import { Feeds } from "./net/feed.js";
+import { Feeds, ownAdmin } from "./net/feed.js";
 import { Model } from "./model/model.js";
 import { headlineOf } from "./model/health.js";
 import { tokenFor } from "./net/token.js";
@@ -32,7 +32,7 @@ const STAGE = "ensemble"; // the tab for the diagram and controls, on screens to
 const TREE_STAGE = "ensemble-beside-tree";
 const TOAST_MS = 6000;
 const TICK_MS = 1000;
-const ALONE = [{ id: 1, admin: location.origin }]; // a standalone server has no members
+const ALONE = [{ id: 1, admin: ownAdmin() }]; // a standalone server has no members
 
 function themed() {
   const dark = matchMedia("(prefers-color-scheme: dark)");
@@ -150,7 +150,7 @@ async function begin() {
   const model = new Model();
   let peersInfo = { self: null, controls: false, token: false, peers: [] };
   try {
-    peersInfo = await (await fetch("/peers.json")).json();
+    peersInfo = await (await fetch("peers.json")).json();
   } catch {
     toast("This admin port does not respond; recordings can still be opened.");
   }

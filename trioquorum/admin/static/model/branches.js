@@ -1,5 +1,5 @@
 // The rows of the tree browser: the children of every expanded znode, in order. Pure.
-import { joined, nameOf, parentOf } from "./paths.js";
+import { commonLength, joined, nameOf, parentOf } from "./paths.js";
 
 /** @typedef {{path: string, depth: number, at: number, of: number}} Row `at` and `of`: its position among its siblings */
 
@@ -71,10 +71,26 @@ export class Branches {
     });
   }
 
-  /** The names before and after a row's own among its siblings. They are sorted, so no others are more similar. */
+  /** One sibling of a row for each position at which some sibling's name begins to differ from the row's own. */
   neighbours({ path, depth, at }) {
     const names = depth ? this.#children.get(parentOf(path)) : [];
-    return [names[at - 2], names[at]].filter(Boolean);
+    const own = names[at - 1];
+    const found = [];
+    for (const [step, end] of [[-1, -1], [1, names.length]]) {
+      for (let near = at - 1 + step; names[near] !== undefined; ) {
+        found.push(names[near]);
+        // The names are sorted, so those that share as much with the row's own are adjacent. Bisect to skip them.
+        const shared = own.slice(0, commonLength(own, names[near]));
+        let far = end;
+        while (Math.abs(far - near) > 1) {
+          const middle = (near + far) >> 1;
+          if (names[middle].startsWith(shared)) near = middle;
+          else far = middle;
+        }
+        near = far;
+      }
+    }
+    return found;
   }
 
   /** The row index of a path, or -1 if it is not listed. */

@@ -38,12 +38,16 @@ export function lineEnd(bytes) {
 
 export const asHex = (bytes) => Array.from(bytes, (byte) => DIGITS[byte]).join(" ");
 
-/** Parse hexadecimal digits, ignoring white space; null if they are invalid. */
+/** Parse words of hexadecimal digits; null if they are invalid. A word has whole bytes, or is a single one like 0x1. */
 export function fromHex(text) {
-  const digits = text.replace(/\s+|0x/gi, "");
-  if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) return null;
+  const words = text.split(/\s+/).map((word) => word.replace(/^0x(.+)/i, (_, rest) => rest.padStart(2, "0")));
+  if (words.some((word) => word.length % 2 || /[^0-9a-f]/i.test(word))) return null;
+  const digits = words.join("");
   return Uint8Array.from({ length: digits.length / 2 }, (_, at) => parseInt(digits.slice(2 * at, 2 * at + 2), 16));
 }
+
+/** Whether two values have the same bytes. */
+export const isSame = (one, other) => one.length === other.length && one.every((byte, at) => byte === other[at]);
 
 const TOKEN = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
 

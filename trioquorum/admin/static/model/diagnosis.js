@@ -38,6 +38,16 @@ export function isUnseen({ states, groups }, id) {
   return !leaders.length || leaders.some(({ learners }) => learners.get(id)?.synced);
 }
 
+/** The peers that a peer can reach, including itself, as far as the page knows. */
+export const reachedBy = (scene, id) =>
+  [...scene.states.keys()].filter((other) => isUnseen(scene, other) || (isResponsive(scene.states.get(other)) && !arePartitioned(scene.groups, id, other)));
+
+/** Whether a peer runs and reaches a quorum of running peers. Every statement that a quorum exists comes from this. */
+export function reachesQuorum(scene, id) {
+  const reached = reachedBy(scene, id);
+  return reached.includes(id) && isQuorum(scene.members, reached);
+}
+
 /** A leader's supporters: itself, the reachable peers that report following it, and the unseen ones. */
 export function supporters(scene, id) {
   const leader = scene.states.get(id);
@@ -138,11 +148,10 @@ function lostAt({ members, states, groups, parted_ms }, leader, missing) {
 }
 
 function ofLooking(scene, state) {
-  const { members, states, groups } = scene;
-  const reached = [...states.keys()].filter((id) => isUnseen(scene, id) || (isResponsive(states.get(id)) && !arePartitioned(groups, state.id, id)));
+  const { members } = scene;
   const known = "has been looking for a leader";
-  if (members.length && !isQuorum(members, reached)) {
-    const missing = voters(members).filter((id) => !reached.includes(id));
+  if (members.length && !reachesQuorum(scene, state.id)) {
+    const missing = voters(members).filter((id) => !reachedBy(scene, state.id).includes(id));
     const awaited = `No leader is possible here: that needs ${quorumText(members)}, and ${peersText(missing)} cannot be reached.`;
     return { kind: "alone", known, since_ms: state.since_ms, awaited };
   }
@@ -190,9 +199,14 @@ export function degradationsOf({ states, groups }, id) {
 }
 
 /** A partition in words, for each side: its peers, and whether it can write. */
-export function partitionText({ members, groups }) {
-  return groups.map((group, at) => {
-    const can = members.length && isQuorum(members, group) ? "has the quorum and accepts writes" : "has no quorum and cannot write";
-    return `Side ${String.fromCharCode(65 + at)} (${peersText(group)}) ${can}.`;
-  }).join(" ");
+export function partitionText(scene) {
+  const leader = leaderOf(scene);
+  const refusesWrites = leader?.refusals?.some(({ action }) => action === "write");
+  const describe = (group) => {
+    if (group.includes(leader?.id)) return refusesWrites ? "has the quorum, but refuses writes" : "has the quorum and accepts writes";
+    // A leader that is on no side reaches both.
+    if (leader && group.some((id) => supporters(scene, leader.id).includes(id))) return `follows peer ${leader.id}, which has the quorum`;
+    return group.some((id) => reachesQuorum(scene, id)) ? "has a quorum, but no leader yet" : "has no quorum and cannot write";
+  };
+  return scene.groups.map((group, at) => `Side ${String.fromCharCode(65 + at)} (${peersText(group)}) ${describe(group)}.`).join(" ");
 }

@@ -1,5 +1,6 @@
 // The elections in a model, recomputed only after new events.
 import { electionsOf, isElectionEvent } from "./elections.js";
+import { newestOf } from "./replay.js";
 
 export class ElectionCache {
   #model;
@@ -20,6 +21,11 @@ export class ElectionCache {
   /** All elections, oldest first. */
   get elections() {
     return this.#read().elections;
+  }
+
+  /** The election that all views describe at the shown time; null if there is none. */
+  get newest() {
+    return newestOf(this.elections, this.#model.live ? Infinity : this.#model.now_ms, this.#model.members);
   }
 
   #read() {

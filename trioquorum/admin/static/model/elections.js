@@ -37,10 +37,9 @@ const CAUSES_MS = 15000; // a fault this long before an election may have caused
 const LIVES = { peer_started: "idle", peer_stopped: "gone", page_lost: "gone", established: "serving" };
 
 const GONE = new Set(["peer_started", "peer_stopped", "page_lost"]);
-const ALL_PEERS = 0; // in place of a peer's id
 const VOTES = new Set(["round_started", "vote_changed"]);
 
-/** @typedef {{peer: number, wall_ms: number, fact: {event: string}}} Frame */
+/** @typedef {{peer: number, wall_ms: number, fact: any}} Frame */
 /**
  * @typedef {object} Election from when the first peer became LOOKING until the last one served again, or until now
  * @property {number} began_ms when the first one became LOOKING; events shortly before are kept as possible causes
@@ -59,39 +58,72 @@ const VOTES = new Set(["round_started", "vote_changed"]);
  */
 
 /**
- * Every election in event frames, the oldest first.
+ * Every election in event frames, the oldest first. `group_elections` in tools/monitor/explaining.py has the same rules.
  * @param {Frame[]} frames by time
  * @returns {Election[]}
  */
 export function electionsOf(frames) {
   const found = [];
+  const boundaries = new ElectionBoundaries();
   let current = [];
-  const looking = new Set();
-  const served = new Set(); // in the current election
-  let last_ms = -Infinity;
   let causes = [];
   for (const frame of placeConnectionReports(frames)) {
-    const { fact, peer, wall_ms } = frame;
+    const { fact, wall_ms } = frame;
     if (!ELECTION_EVENTS.has(fact.event)) continue;
-    const begins = fact.event === "state_changed" && fact.new === "looking";
-    if (begins && !looking.size && (served.has(peer) || wall_ms - last_ms > TOGETHER_MS)) {
+    const isRecent = (cause) => wall_ms - cause.wall_ms <= CAUSES_MS;
+    const wasLooking = boundaries.looking.size > 0;
+    if (boundaries.beginsElection(frame)) {
       if (current.length) found.push(described(current, true));
-      served.clear();
-      current = causes.filter((each) => wall_ms - each.wall_ms <= CAUSES_MS);
-      causes = [];
-    }
-    if (begins) looking.add(peer);
-    if (current.length || begins) current.push(frame);
-    if (fact.event === "established" && looking.delete(peer)) {
-      last_ms = wall_ms;
-      served.add(peer);
-    }
-    if (GONE.has(fact.event)) looking.delete(peer);
-    if (CAUSES.has(fact.event) && !looking.size)
-      causes = [...causes.filter((each) => wall_ms - each.wall_ms <= CAUSES_MS), frame];
+      current = [...causes.filter(isRecent), frame];
+    } else if (current.length) current.push(frame);
+    if (startsLooking(fact) || (fact.event === "established" && wasLooking && !boundaries.looking.size)) causes = [];
+    if (CAUSES.has(fact.event)) causes = [...causes.filter(isRecent), frame];
   }
-  if (current.length) found.push(described(current, !looking.size));
+  if (current.length) found.push(described(current, !boundaries.looking.size));
   return found;
+}
+
+const startsLooking = (fact) => fact.event === "state_changed" && fact.new === "looking";
+
+/**
+ * Decides where one election ends and the next begins. A peer that is cut off stays LOOKING while the others elect any
+ * number of leaders, so it is not enough to wait until no peer is LOOKING.
+ */
+class ElectionBoundaries {
+  looking = new Set();
+  #served = new Set(); // the peers that began to serve in the current election
+  #serving = new Set();
+  #epochs = new Map(); // the last known epoch of each peer
+  #last_ms = -Infinity; // when a peer last began or ceased to look for a leader
+
+  /** Take the next frame, and return whether it is the first one of an election. */
+  beginsElection({ fact, peer, wall_ms }) {
+    const begins = startsLooking(fact) && this.#isNew(peer, wall_ms);
+    if (begins) this.#served.clear();
+    if (startsLooking(fact)) {
+      this.looking.add(peer);
+      this.#last_ms = wall_ms;
+    } else if (fact.event === "established") {
+      this.#serving.add(peer);
+      this.#epochs.set(peer, fact.epoch);
+      if (this.looking.delete(peer)) {
+        this.#served.add(peer);
+        this.#last_ms = wall_ms;
+      }
+    }
+    if (GONE.has(fact.event)) this.looking.delete(peer);
+    if (GONE.has(fact.event) || fact.event === "state_changed") this.#serving.delete(peer);
+    return begins;
+  }
+
+  #isNew(peer, wall_ms) {
+    const pause_ms = wall_ms - this.#last_ms;
+    if (this.#served.has(peer)) return true;
+    if (!this.looking.size) return pause_ms > TOGETHER_MS;
+    // The peers that are still LOOKING were left behind, if this one has served in a later epoch, or for long without them.
+    const isAhead = [...this.looking].every((other) => this.#epochs.get(other) < this.#epochs.get(peer));
+    return this.#serving.has(peer) && (isAhead || pause_ms > CAUSES_MS);
+  }
 }
 
 /**
@@ -229,13 +261,19 @@ export function stepsOf({ frames, joined }) {
   const steps = [];
   const votes = new Map();
   const sections = new Map();
+  const lookers = new Set(frames.filter(({ fact }) => startsLooking(fact)).map(({ peer }) => peer));
+  const late = new Set(); // the peers that only rejoin, because they had not voted when the first peer served
+  let [isDecided, isServing] = [false, false];
+  /** @type {any} */
   let round = "before"; // the newest one
   const said = new Map(); // "peer text" -> step, since the peer's last vote
   const places = new Map(); // "time-peer" -> how many steps
   const seen = new Map(); // peer -> the keys of `said` that are its
   for (const frame of frames) {
     const { peer, fact } = frame;
-    if (VOTES.has(fact.event)) {
+    if (isServing && !sections.has(peer)) late.add(peer);
+    isServing ||= fact.event === "established";
+    if (VOTES.has(fact.event) && !late.has(peer)) {
       round = round === "before" ? fact.round : Math.max(round, fact.round);
       sections.set(peer, fact.round);
     }
@@ -251,8 +289,8 @@ export function stepsOf({ frames, joined }) {
     const place = `${frame.wall_ms}-${peer}`;
     places.set(place, (places.get(place) ?? 0) + 1);
     const key = `${place}-${places.get(place)}`;
-    // An event that affects all peers, like a partition, belongs to the current round.
-    const section = sections.get(peer) ?? (peer === ALL_PEERS ? round : "before");
+    // A partition, or a step of a leader that another peer joins, belongs to the current part of the election.
+    const section = late.has(peer) ? "after" : sections.get(peer) ?? (lookers.has(peer) ? "before" : isDecided ? "after" : round);
     const step = { frame, mine, text, times: 1, section, key, isJoin };
     steps.push(step);
     said.set(words, step);
@@ -264,6 +302,7 @@ export function stepsOf({ frames, joined }) {
       seen.set(peer, []);
     }
     if (fact.event === "elected") sections.set(peer, "after");
+    isDecided = fact.event === "elected" || (isDecided && !VOTES.has(fact.event));
   }
   return steps;
 }
@@ -294,6 +333,7 @@ export function roundsOf(steps) {
     section,
     times,
   } of steps) {
+    if (section === "after") continue;
     if (VOTES.has(fact.event)) {
       const { votes } = round(fact.round);
       if (!votes.has(peer)) votes.set(peer, []);

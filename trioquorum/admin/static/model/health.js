@@ -1,5 +1,5 @@
 // The health of the whole ensemble: healthy, degraded, down or unknown, the reason, and what to do. Pure.
-import { LEARNS, degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf } from "./diagnosis.js";
+import { LEARNS, degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf, reachesQuorum } from "./diagnosis.js";
 import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
 import { peersText, timeText } from "./words.js";
 
@@ -77,7 +77,7 @@ function withoutLeader(scene, ids, unseen) {
       `there is no quorum, because ${agree(missing, "does", "do")} not respond and a leader needs ${quorumText(members)}`,
       `${bringBack(states, missing)} If a majority is permanently lost, use \`trioquorum recover\`.`);
   }
-  if (groups.length && !running.some((id) => isQuorum(members, running.filter((other) => !arePartitioned(groups, id, other))))) {
+  if (groups.length && !running.some((id) => reachesQuorum(scene, id))) {
     return down("the network is partitioned, and no side has a quorum", "Restore the connections between the peers.");
   }
   const degraded = degradedPeer(scene, ids);

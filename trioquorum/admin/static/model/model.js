@@ -2,7 +2,7 @@
 import { lastLosses, missedIn } from "./crash_times.js";
 import { isResponsive, stalenessOf } from "./diagnosis.js";
 import { HISTORY_MS, PeerLog, after, byTime, firstFrom } from "./log.js";
-import { blank, fold, crashedBy } from "./state.js";
+import { blank, fold, crashedBy, processChangeOf } from "./state.js";
 import { endsRole } from "./tasks.js";
 
 const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
@@ -285,16 +285,23 @@ export class Model extends EventTarget {
     this.recording = head;
     const ids = head.members.map((member) => member.id);
     for (const [order, [id, frame]] of frames.entries()) {
-      const { log } = this.#of(id);
-      if (frame.frame === "sample") log.measure(frame);
-      else log.add({ ...frame, peer: id, order });
+      const change = frame.fact?.event === "struck" && processChangeOf(frame.fact);
+      if (change) this.#addOnce({ ...frame, ...change, order });
+      else if (frame.frame === "sample") this.#of(id).log.measure(frame);
+      else this.#of(id).log.add({ ...frame, peer: id, order });
       if (frame.fact?.event !== "struck") continue;
       for (const peer of crashedBy(frame.fact, ids)) {
-        this.#of(peer).log.add({ ...frame, fact: { event: "page_lost", crashed: true }, peer, order: order + 0.5 });
+        this.#addOnce({ ...frame, fact: { event: "page_lost", crashed: true }, peer, order: order + 0.5 });
       }
     }
     this.scrub(this.range()[0]);
     this.dispatchEvent(new Event("loaded"));
+  }
+
+  /** Log a simulated peer's crash, pause or resumption, unless it is known to be down. */
+  #addOnce(frame) {
+    const { log } = this.#of(frame.peer);
+    if (log.frames.at(-1)?.fact?.event !== "page_lost") log.add(frame);
   }
 
   /** `[peer, frame]` of all that is known, by time, for a recording. */

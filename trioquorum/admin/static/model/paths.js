@@ -27,23 +27,38 @@ export function ofAddress(text) {
 }
 
 const SEQUENCE_DIGITS = 10;
+const KEPT = 3; // characters
 const HEAD_MIN = 6; // a shorter common beginning is not worth an ellipsis
 
 /**
- * Split a name into the beginning that it shares with one of `neighbours`, and the rest, which tells them apart. A
- * number that differs belongs to the rest, without its leading zeros, and no character is cut from its accent.
+ * Split a name wherever it begins to differ from one of `siblings`, so that a shortened name can keep each difference.
+ * The first `keep` characters of each part must stay visible.
+ * @returns {{text: string, keep: number}[]}
  */
-export function splitAtDifference(name, neighbours) {
-  let at = Math.min(name.length - 1, Math.max(0, ...neighbours.map((other) => commonLength(name, other))));
+export function splitAtDifferences(name, siblings) {
+  const all = [...new Set(siblings.map((other) => differenceAt(name, other)))].sort((a, b) => a - b);
+  const parts = [{ start: 0, keep: KEPT }];
+  for (const at of all.filter((each, index) => index === all.length - 1 || !/^0+$/.test(name.slice(each, all[index + 1])))) {
+    const last = parts.at(-1);
+    if (at - last.start < HEAD_MIN) last.keep = at - last.start + KEPT;
+    else parts.push({ start: at, keep: KEPT });
+  }
+  return parts.map(({ start, keep }, index) => ({ text: name.slice(start, parts[index + 1]?.start), keep }));
+}
+
+/** The start of the difference. A number belongs to it, without its leading zeros, and no character is cut from its accent. */
+function differenceAt(name, other) {
+  let at = Math.min(name.length - 1, commonLength(name, other));
   let digits = at;
   while (digits > 0 && /\d/.test(name[digits - 1])) digits--;
   while (digits < at && name[digits] === "0") digits++;
   if (at - digits < SEQUENCE_DIGITS) at = digits;
   while (at > 0 && /^[\p{M}\p{Cs}]/u.test(name.slice(at, at + 2))) at--;
-  return at < HEAD_MIN ? ["", name] : [name.slice(0, at), name.slice(at)];
+  return at;
 }
 
-function commonLength(one, other) {
+/** The length of the beginning that two names share. */
+export function commonLength(one, other) {
   let length = 0;
   while (length < one.length && one[length] === other[length]) length++;
   return length;

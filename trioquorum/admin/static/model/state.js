@@ -171,6 +171,16 @@ function sides(what) {
   return what.split("|").map((side) => side.trim().split(/ +/).map(Number)).filter((side) => side[0]);
 }
 
+const PROCESS_FACTS = new Map(Object.entries({
+  off: { event: "page_lost", crashed: true }, paused: { event: "page_paused", paused: true }, resumed: { event: "page_paused", paused: false },
+}));
+
+/** The peer and the fact of a simulation's record that a process has lost power, or was paused or resumed; else null. */
+export function processChangeOf({ fault, what }) {
+  const [, peer, state] = (fault === "process" && /^peer (\d+) is (\w+)$/.exec(what)) || [];
+  return PROCESS_FACTS.has(state) ? { peer: Number(peer), fact: PROCESS_FACTS.get(state) } : null;
+}
+
 /** The peers that a simulated fault crashes without a stop event; `ids` are all peers. */
 export function crashedBy({ fault, what }, ids) {
   if (fault === "crash_all") return ids;

@@ -1,28 +1,74 @@
 // Has the session's peer run an operation on a subtree (admin/subtrees.py), as the command line would.
-import { ERRORS } from "./session.js";
+// Only a plan can be applied, and the peer refuses it unless it would still do exactly what that plan said.
+import { ERRORS, LOST } from "./session.js";
+import { UnknownOutcome } from "./writes.js";
 import { visible } from "../model/paths.js";
 
 const CHUNK_BYTES = 512 << 10;
-const RESUME = "The same action does the rest";
+const RESUME = "the same action does the rest";
+
+/** The error of an operation that is unfinished, and may have made some of its changes. */
+export class PartlyDone extends Error {}
+
+/** @typedef {{signal?: AbortSignal, say?: (text: string) => void, upload?: Uint8Array}} Options `say` receives the progress. */
 
 /**
- * Run one operation, and return its result; `texts` has the parts of an exported file.
+ * Run an operation that changes nothing, and return its result; `texts` has the parts of an exported file.
+ * @param {any} session
  * @param {object} request as `SubtreeRequest` defines it
- * @param {{signal?: AbortSignal, say?: function(string): void, upload?: Uint8Array}} options `say` receives the progress
+ * @param {Options} options
  */
-export function runBulk(session, request, { signal, say, upload = new Uint8Array() } = {}) {
+export function queryBulk(session, request, options = {}) {
+  return exchange(session, { ...request, go: false }, options);
+}
+
+/**
+ * Return the plan of an operation. Its method `apply(options, isDone)` executes it. After an interruption, `isDone`
+ * says whether all of it was done; by default, that is so if a new plan is empty.
+ * @param {any} session
+ * @param {object} request
+ * @param {Options} options
+ */
+export async function planBulk(session, request, options = {}) {
+  const { upload } = options;
+  const plan = await queryBulk(session, request, options);
+  const replan = () => queryBulk(session, request, { upload });
+  const apply = async (running, isDone = async () => !(await replan()).steps) => {
+    try {
+      await exchange(session, { ...request, go: true, confirmed: plan.fingerprint, partial: plan.failed > 0 }, { ...running, upload });
+    } catch (error) {
+      if (error.code !== LOST) throw error;
+      running.say(`${error.message}. Finding out what was done…`);
+      const inspect = async () => ((await isDone()) ? "all" : (await replan()).fingerprint === plan.fingerprint ? "nothing" : "a part");
+      const done = await session.readLatest(inspect).catch(({ message }) => {
+        throw new UnknownOutcome(`${error.message}, and the outcome cannot be verified: ${message}`);
+      });
+      if (done === "nothing") throw new Error(`${error.message} before the first change`);
+      if (done === "a part") throw new PartlyDone(`${error.message}; ${RESUME}`);
+    }
+  };
+  return { ...plan, apply };
+}
+
+async function exchange(session, request, /** @type {Options} */ { signal, say, upload = new Uint8Array() }) {
+  await session.connected();
+  signal?.throwIfAborted();
   return new Promise((resolve, reject) => {
     const socket = session.open("/subtree", "trioquorum.subtree");
     const texts = [];
     const end = (settle, value) => {
       settle(value);
+      session.removeEventListener("state", lose);
       socket.close();
     };
-    const interrupt = (cause) => end(reject, new Error(request.go ? `${cause}, so a part may be done. ${RESUME}` : cause));
+    const interrupt = (cause) => end(reject, Object.assign(new Error(cause), { code: LOST }));
+    const lose = () => interrupt("The connection to the peer was lost");
     signal?.addEventListener("abort", () => interrupt("It was stopped"), { once: true });
+    session.addEventListener("state", lose); // A frozen peer keeps its connections; only the session's pings detect it.
     socket.binaryType = "arraybuffer";
     socket.onopen = () => {
-      socket.send(JSON.stringify({ ...request, logins: session.logins, upload_bytes: upload.length }));
+      const logins = session.login.scheme === "digest" ? [session.login.secret] : [];
+      socket.send(JSON.stringify({ ...request, logins, upload_bytes: upload.length }));
       for (let at = 0; at < upload.length; at += CHUNK_BYTES) socket.send(upload.subarray(at, at + CHUNK_BYTES));
     };
     socket.onmessage = ({ data }) => {
@@ -30,9 +76,10 @@ export function runBulk(session, request, { signal, say, upload = new Uint8Array
       if ("text" in reply) texts.push(reply.text);
       else if (reply.progress) say?.(progressText(reply.progress));
       else if (reply.result) end(resolve, { ...reply.result, texts });
-      else end(reject, new Error(failureText(reply)));
+      else if (reply.unanswered) interrupt("The peer has lost its quorum");
+      else end(reject, failureOf(reply));
     };
-    socket.onclose = () => interrupt("The connection to the peer was lost");
+    socket.onclose = lose;
   });
 }
 
@@ -41,8 +88,8 @@ function progressText({ read, written }) {
   return `${(written || read).toLocaleString("en")} znodes ${written ? "done" : "read"}…`;
 }
 
-function failureText({ error, code, path, changed }) {
-  if (code === undefined) return error;
+/** The error for a reply. `code` is set if the servers or the peer's checks have rejected a request. */
+function failureOf({ error, code, path, changed, needs_acl_choice }) {
   const cause = `${path ? `${visible(path)}: ` : ""}${error || ERRORS[code] || `the server rejected it with error ${code}`}`;
-  return `${cause}. ${changed ? `A part is done. ${RESUME}` : "Nothing was changed"}`;
+  return Object.assign(changed ? new PartlyDone(`${cause}; ${RESUME}`) : new Error(cause), { code, needsAclChoice: needs_acl_choice });
 }

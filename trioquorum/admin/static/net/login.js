@@ -1,27 +1,38 @@
-// The user's logins, which go with the handshake of every WebSocket that reads znodes (admin/identities.py).
-import { protocols, socketUrl } from "./feed.js";
+// The user's login, which goes with the handshake of every WebSocket that reads znodes (admin/identities.py).
+import { ownAdmin, protocols, socketUrl } from "./feed.js";
 
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
 const hex = (text) => Array.from(new TextEncoder().encode(text), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-export class Logins {
-  /** At most one SASL login, as on the client port, and any digest logins. Each is `user:password`. */
-  entered = { sasl: [], digest: [] };
+/** One user's credentials, which never change. */
+export class Login {
+  #token;
+  #isLocal;
 
-  /** `local` says that the browser is on the machine that served the page. */
-  constructor(token, local) {
-    Object.assign(this, { token, local });
+  /**
+   * @param {string} token the admin token, or empty
+   * @param {boolean} isLocal whether the browser is on the machine that served the page
+   * @param {string} scheme "sasl" or "digest"; empty before a user has logged in
+   * @param {string} secret `user:password`
+   */
+  constructor(token, isLocal, scheme = "", secret = "") {
+    this.#token = token;
+    this.#isLocal = isLocal;
+    this.scheme = scheme;
+    this.secret = secret;
+    this.user = secret.split(":")[0];
+    Object.freeze(this);
   }
 
-  /** Whether a password for this admin port is encrypted, or stays on this machine. */
-  isPrivate(admin) {
-    return socketUrl(admin, "").startsWith("wss:") || LOOPBACK.test(new URL(admin).hostname) || (this.local && admin === location.origin);
+  /** Whether this login may be sent to an admin port. A SASL password must be encrypted, or stay on this machine. */
+  maySendTo(admin) {
+    return this.scheme !== "sasl" || socketUrl(admin, "").startsWith("wss:") || LOOPBACK.test(new URL(admin).hostname) ||
+      (this.#isLocal && admin === ownAdmin());
   }
 
-  /** Open a WebSocket to an admin port. A SASL password is omitted unless the connection is private. */
+  /** Open a WebSocket to an admin port, with this login if it may be sent there. */
   open(admin, path, protocol) {
-    const offered = (scheme) => this.entered[scheme].map((text) => `login.${hex(`${scheme} ${text}`)}`);
-    const logins = ["login.", ...offered("digest"), ...(this.isPrivate(admin) ? offered("sasl") : [])];
-    return new WebSocket(socketUrl(admin, path), [...protocols(protocol, this.token), ...logins]);
+    const logins = this.scheme && this.maySendTo(admin) ? [`login.${hex(`${this.scheme} ${this.secret}`)}`] : [];
+    return new WebSocket(socketUrl(admin, path), [...protocols(protocol, this.#token), "login.", ...logins]);
   }
 }

@@ -10,9 +10,9 @@ const OTHERS_MS = 2000; // timeout for the other peers, so that a hung one does 
  * @param {object} question the query, as defined in admin/history.py
  * @returns {Promise<{found: object[], rest: object}>} the results, and the remaining information
  */
-export function askPast(admin, logins, question) {
+export function askPast(admin, login, question) {
   return new Promise((resolve, reject) => {
-    const socket = logins.open(admin, "/history", "trioquorum.history");
+    const socket = login.open(admin, "/history", "trioquorum.history");
     const decoder = new TextDecoder();
     const found = [];
     let text = "";
@@ -25,7 +25,7 @@ export function askPast(admin, logins, question) {
       else rest = said;
     };
     socket.binaryType = "arraybuffer";
-    socket.onopen = () => socket.send(JSON.stringify({ ...question, logins: logins.entered.digest }));
+    socket.onopen = () => socket.send(JSON.stringify(question));
     socket.onmessage = ({ data }) => {
       const lines = (text + decoder.decode(data, { stream: true })).split("\n");
       text = lines.pop();
@@ -39,8 +39,8 @@ export function askPast(admin, logins, question) {
  * Like `askPast`, and add each session's client from whichever peer it was connected to.
  * @param {string[]} others admin ports of the other peers
  */
-export async function askPastOfAll(admin, others, logins, question) {
-  const answer = await askAny([admin, ...others], logins, question);
+export async function askPastOfAll(admin, others, login, question) {
+  const answer = await askAny([admin, ...others], login, question);
   const nameless = answer.found.filter(({ session, client }) => session && !client);
   const sessions = [...new Set(nameless.map(({ session }) => session))];
   if (!sessions.length) return answer;
@@ -48,7 +48,7 @@ export async function askPastOfAll(admin, others, logins, question) {
   const replies = [];
   await Promise.all(others.map(async (other) => {
     const late = new Promise((resolve) => setTimeout(resolve, OTHERS_MS));
-    const said = await Promise.race([askPast(other, logins, asked).catch(() => null), late]);
+    const said = await Promise.race([askPast(other, login, asked).catch(() => null), late]);
     replies.push(said?.rest);
   }));
   for (const change of nameless) Object.assign(change, findWriter(change, replies));
@@ -65,17 +65,17 @@ function findWriter({ session, zxid }, replies) {
 }
 
 /** The response of the first peer that can prove it. If all have a gap in the changes, that of the first, with its notes. */
-async function askAny(admins, logins, question) {
+async function askAny(admins, login, question) {
   const strict = question.want === "changes" && admins.length > 1 ? { ...question, complete: true } : question;
   let first = null;
   for (const admin of admins) {
     try {
-      return await askPast(admin, logins, strict);
+      return await askPast(admin, login, strict);
     } catch (error) {
       if (error.status && error.status !== UNAVAILABLE) throw error;
       first ??= error;
     }
   }
   if (strict === question) throw first;
-  return askPast(admins[0], logins, question);
+  return askPast(admins[0], login, question);
 }

@@ -1,8 +1,8 @@
 // Obtains the admin token from the URL, session storage or a prompt, and verifies it before use.
 import { el } from "../views/dom.js";
 
-const KEPT_AS = "token";
-const TRIED_AT = "/commands/ruok"; // returns 401 for a wrong token
+const KEPT_AS = `token of ${location.pathname}`; // A proxy may serve several ensembles on one origin.
+const TRIED_AT = "commands/ruok"; // returns 401 for a wrong token
 
 /**
  * A token that this admin port accepts; waits until there is one.

@@ -1,8 +1,8 @@
 // Traverses a subtree with several requests in flight.
+import { NO_NODE, NO_PERMISSION } from "./session.js";
 import { joined } from "../model/paths.js";
 
 const AT_ONCE = 200;
-const NO_NODE = -101;
 const REST_EVERY = 2000; // yield to the browser after this many nodes
 
 /**
@@ -36,6 +36,6 @@ export async function walk(session, path, found, signal) {
 }
 
 function unreadable(error) {
-  if (error.code === undefined || error.code === -4) throw error;
+  if (error.code !== NO_NODE && error.code !== NO_PERMISSION) throw error;
   return { children: [], refused: error.code !== NO_NODE };
 }

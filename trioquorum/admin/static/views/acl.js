@@ -1,7 +1,10 @@
-// The ACL of a znode as an editable table.
+// The ACL of a znode as an editable table. The peer parses what the user types, with the rules of the command line.
+import { queryBulk } from "../net/bulk.js";
+import { writeAcl } from "../net/writes.js";
+import { encoded } from "../model/bytes.js";
 import { button, el } from "./dom.js";
-import { checkEntry, parseList } from "../model/acl_syntax.js";
 
+/** @type {[number, string][]} */
 const PERMISSIONS = [[1, "read"], [2, "write"], [4, "create"], [8, "delete"], [16, "admin"]];
 const ALL = 31;
 const ADMIN = 16;
@@ -11,78 +14,126 @@ const DIGESTS = {
   MD5: [16], SHA1: [20, "SHA-1"], "SHA-1": [20, "SHA-1"], "SHA-224": [28], "SHA-256": [32, "SHA-256"],
   "SHA-384": [48, "SHA-384"], "SHA-512": [64, "SHA-512"], "SHA3-256": [32], "SHA3-384": [48], "SHA3-512": [64],
 };
+export const LOCKED_OUT = "You may lock yourself out: no entry grants the admin permission to everyone or to your login.";
 
 export const OPEN_ACL = [{ perms: ALL, scheme: "world", id: "anyone" }];
 export const OWN_ACL = [{ perms: ALL, scheme: "auth", id: "" }];
 
-/**
- * The editor of an ACL.
- * @param {{perms: number, scheme: string, id: string}[]} acl
- * @param {function(object[]): void} save
- * @param {function(string): void} tell receives what is wrong with an entry
- * @param {string} digest how the servers hash passwords
- * @param {?function(object[]): void} saveAll saves the ACL for the whole subtree
- */
-export function aclEditor(acl, save, tell, digest = "SHA1", saveAll = null) {
-  const rows = el("tbody", {}, acl.map(entry));
-  const add = button("Add", () => rows.append(entry({ perms: 1, scheme: "world", id: "anyone" })), { "aria-label": "Add an entry" });
-  const keep = (use) => {
-    Promise.all([...rows.children].map((row) => read(row, digest))).then((entries) => use(entries.flat()), (error) => tell(`The ACL is not saved: ${error.message}`));
-  };
-  const heads = [["scheme"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
-  return el("div", { class: "acl" },
-    el("p", { class: "dim acl-summary" }, acl.map(inWords).join("; ") || "no permissions"),
-    el("table", {}, el("thead", {}, el("tr", {}, heads.map(([name, title]) => el("th", { scope: "col", title, "aria-label": title }, name)))), rows),
-    el("p", { class: "row" }, button("Save ACL", () => keep(save), { id: "save-acl" }), saveAll && button("Save for the subtree…", () => keep(saveAll)), add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
-}
+/** @typedef {{perms: number, scheme: string, id: string}} Entry */
 
-/** Whether an ACL is certain to grant ADMIN to a session with these digest logins (`user:password`) and SASL user. */
-export async function letsChange(acl, { logins, saslUser }, digest = "SHA1") {
-  const own = await Promise.all(logins.map((login) => hashed(login, digest).catch(() => null)));
-  const isMine = ({ scheme, id }) => scheme === "world" || (scheme === "auth" && (logins.length > 0 || saslUser)) ||
-    (scheme === "digest" && own.includes(id)) || (scheme === "sasl" && id === saslUser);
-  return acl.some((entry) => entry.perms & ADMIN && isMine(entry));
-}
+/** The `Form` of a `ZnodeEditor` for an ACL. */
+export class AclForm {
+  noun = "ACL";
+  write = writeAcl;
+  #rows = el("tbody");
+  #session;
+  #digest;
+  #onInput;
 
-function inWords({ perms, scheme, id }) {
-  const may = PERMISSIONS.filter(([bit]) => perms & bit).map(([, name]) => name).join(", ");
-  return `${scheme}:${id} may ${perms === ALL ? "do everything" : may || "do nothing"}`;
-}
-
-function entry({ perms, scheme, id }) {
-  const schemes = SCHEMES.includes(scheme) ? SCHEMES : [scheme, ...SCHEMES];
-  const row = el("tr", {},
-    el("td", {}, el("select", { "aria-label": "Scheme" }, schemes.map((name) => el("option", { selected: name === scheme }, name)))),
-    el("td", {}, el("input", { class: "acl-id", value: id, "aria-label": "Id", size: 16, spellcheck: "false" })),
-    PERMISSIONS.map(([bit, name]) => el("td", {}, el("input", { type: "checkbox", value: bit, checked: Boolean(perms & bit), "aria-label": name }))),
-    el("td", {}, button("✕", () => row.remove(), { "aria-label": "Remove this entry", title: "Remove" })));
-  return row;
-}
-
-/** Return the entries of a row. If its id is a list in zkCli's form, the row is replaced by one for each entry. */
-async function read(row, digest) {
-  const [{ value: scheme, defaultSelected }] = row.querySelector("select").selectedOptions;
-  const { value, defaultValue } = row.querySelector(".acl-id");
-  const perms = [...row.querySelectorAll("input:checked")].reduce((all, { value }) => all | Number(value), 0);
-  if (value === defaultValue && defaultSelected) return [{ perms, scheme, id: value }]; // as the server sent it, whatever it is
-  const id = value.trim();
-  const listed = parseList(scheme, id);
-  if (listed) {
-    row.replaceWith(...listed.map(entry));
-    return listed;
+  /** `digest` is the algorithm with which the servers hash passwords. */
+  constructor(session, digest, onInput) {
+    this.#session = session;
+    this.#digest = digest;
+    this.#onInput = onInput;
+    const heads = [["scheme"], ["id"], ...PERMISSIONS.map(([, name]) => [name[0], name]), [""]];
+    const add = button("Add", () => {
+      this.#rows.append(this.#row({ perms: 1, scheme: "world", id: "anyone" }));
+      onInput();
+    }, { "aria-label": "Add an entry" });
+    this.root = el("div", { class: "acl" },
+      el("table", {}, el("thead", {}, el("tr", {}, heads.map(([name, title]) => el("th", { scope: "col", title, "aria-label": title }, name)))), this.#rows),
+      el("p", { class: "row" }, add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
+    this.root.addEventListener("input", onInput);
   }
-  const isLogin = scheme === "digest" && /:./s.test(id);
-  return [checkEntry({ perms, scheme, id: isLogin ? await hashed(id, digest) : id })];
+
+  show(/** @type {Entry[]} */ acl) {
+    this.#rows.replaceChildren(...acl.map((entry) => this.#row(entry)));
+  }
+
+  snapshot() {
+    return this.snapshotOf([...this.#rows.children].map(readRow));
+  }
+
+  snapshotOf(/** @type {Entry[]} */ acl) {
+    return encoded(JSON.stringify(acl.map(({ perms, scheme, id }) => [perms, scheme, id])));
+  }
+
+  /** The entries of the table. A row whose scheme and id are unedited stays as the server sent it, whatever it is. */
+  async entries() {
+    const rows = [...this.#rows.children].map(readRow);
+    const typed = await Promise.all(rows.filter(({ isTyped }) => isTyped).map(async ({ perms, scheme, id }) => {
+      return { perms, scheme, id: scheme === "digest" ? await withoutPassword(id.trim(), this.#digest) : id.trim() };
+    }));
+    const stored = rows.filter(({ isTyped }) => !isTyped).map(({ perms, scheme, id }) => ({ perms, scheme, id }));
+    return [...stored, ...(typed.length ? await parseAcl(this.#session, typed) : [])];
+  }
+
+  /** The entries to save, once the user has accepted any risk of a lockout. */
+  async content() {
+    const acl = await this.entries();
+    if (!(await letsChange(acl, this.#session.login, this.#digest)) && !confirm(`${LOCKED_OUT} Save this ACL?`)) throw new Error("you have cancelled it");
+    return acl;
+  }
+
+  #row({ perms, scheme, id }) {
+    const schemes = SCHEMES.includes(scheme) ? SCHEMES : [scheme, ...SCHEMES];
+    const remove = () => {
+      row.remove();
+      this.#onInput();
+    };
+    const row = el("tr", {},
+      el("td", {}, el("select", { "aria-label": "Scheme" }, schemes.map((name) => el("option", { selected: name === scheme }, name)))),
+      el("td", {}, el("input", { class: "acl-id", value: id, "aria-label": "Id", size: 16, spellcheck: "false" })),
+      PERMISSIONS.map(([bit, name]) => el("td", {}, el("input", { type: "checkbox", value: bit, checked: Boolean(perms & bit), "aria-label": name }))),
+      el("td", {}, button("✕", remove, { "aria-label": "Remove this entry", title: "Remove" })));
+    return row;
+  }
 }
 
-/** `user:password` as ZooKeeper stores it; `user:hash` as it is. */
+function readRow(row) {
+  const [{ value: scheme, defaultSelected }] = row.querySelector("select").selectedOptions;
+  const { value: id, defaultValue } = row.querySelector(".acl-id");
+  const perms = [...row.querySelectorAll("input:checked")].reduce((all, { value }) => all | Number(value), 0);
+  return { perms, scheme, id, isTyped: id !== defaultValue || !defaultSelected };
+}
+
+/**
+ * Have the peer check typed entries. An id may be a whole list in zkCli's form, which is split.
+ * @returns {Promise<Entry[]>}
+ */
+export async function parseAcl(session, /** @type {Entry[]} */ acl) {
+  return (await queryBulk(session, { do: "parse", path: "/", acl })).acl;
+}
+
+/** Whether an ACL is certain to grant ADMIN to a session with this login. */
+export async function letsChange(acl, { scheme: kind, secret, user }, digest) {
+  const own = kind === "digest" ? await hashed(secret, digest).catch(() => null) : user;
+  return acl.some(({ perms, scheme, id }) => perms & ADMIN && (scheme === "world" || (scheme === "auth" && kind) || (scheme === kind && id === own)));
+}
+
+/** Describe an ACL in words. */
+export function describeAcl(/** @type {Entry[]} */ acl) {
+  const describe = ({ perms, scheme, id }) => {
+    const may = PERMISSIONS.filter(([bit]) => perms & bit).map(([, name]) => name).join(", ");
+    return `${scheme}:${id} may ${perms === ALL ? "do everything" : may || "do nothing"}`;
+  };
+  return acl.map(describe).join("; ") || "no permissions";
+}
+
+/** Hash a typed `user:password`, so that the password stays in the browser. A hash or a list is returned as it is. */
+async function withoutPassword(text, digest) {
+  const [size] = DIGESTS[digest];
+  const hasHash = new RegExp(`^[^:]*:[A-Za-z0-9+/]{${Math.ceil((size * 4) / 3)}}={${(3 - (size % 3)) % 3}}(:|$)`).test(text);
+  const [first, ...rest] = text.split(":");
+  const isList = SCHEMES.includes(first) && rest.length > 1;
+  return hasHash || isList || !rest.join("") ? text : hashed(text, digest);
+}
+
+/** The id that ZooKeeper stores for `user:password`. */
 async function hashed(login, digest) {
-  const [size, name] = DIGESTS[digest];
-  const [user, word] = [login.slice(0, login.indexOf(":")), login.slice(login.indexOf(":") + 1)];
-  const isHash = new RegExp(`^[A-Za-z0-9+/]{${Math.ceil((size * 4) / 3)}}={${(3 - (size % 3)) % 3}}$`);
-  if (isHash.test(word)) return login;
+  const [, name] = DIGESTS[digest];
   if (!name) throw new Error(`these servers hash passwords by ${digest}, which browsers do not support; enter user:hash`);
   if (!crypto.subtle) throw new Error("browsers hash passwords only on pages served over TLS or from localhost; enter user:hash");
-  const hash = new Uint8Array(await crypto.subtle.digest(name, new TextEncoder().encode(login)));
-  return `${user}:${btoa(String.fromCharCode(...hash))}`;
+  const hash = new Uint8Array(await crypto.subtle.digest(name, encoded(login)));
+  return `${login.split(":")[0]}:${btoa(String.fromCharCode(...hash))}`;
 }

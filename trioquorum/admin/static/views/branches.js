@@ -1,15 +1,25 @@
 // The virtualized list of znodes: only the visible rows are in the DOM.
 import { el } from "./dom.js";
+import { NO_NODE, NO_PERMISSION, isDisconnected } from "../net/session.js";
 import { Branches } from "../model/branches.js";
-import { nameOf, parentOf, splitAtDifference, visible, wayTo } from "../model/paths.js";
+import { nameOf, parentOf, splitAtDifferences, visible, wayTo } from "../model/paths.js";
 
 const ROW = 24; // pixels, as in tree.css
 const MORE = 8; // rows above and below those that can be seen
 const ASK_MS = 80; // debounce time after scrolling, before the visible rows' stats are fetched
 const AGAIN_MS = 500; // minimum interval between two refreshes of a node's children
 const LETTERS_MS = 700; // keys pressed within this time form one type-ahead word
-const NO_NODE = -101;
-const LOST = -4;
+
+/** The spans of a name. Each part but the last may shrink to the characters that tell the name apart, and an ellipsis. */
+function nameSpans(parts) {
+  const widths = parts.slice(0, -1).map(({ text, keep }) => Math.min(text.length, keep + 1));
+  return parts.map(({ text }, at) => {
+    const span = el("span", {}, text);
+    if (at < widths.length) span.style.minWidth = `${widths[at]}ch`;
+    else if (at) Object.assign(span.style, { flex: "none", maxWidth: `calc(100% - ${widths.reduce((sum, each) => sum + each)}ch)` });
+    return span;
+  });
+}
 
 export class BranchList {
   root = el("div", { role: "tree", "aria-label": "Znodes", class: "znodes", tabindex: 0 });
@@ -19,6 +29,7 @@ export class BranchList {
   #chosen;
   #tell;
   #current = "/";
+  #denied = new Set(); // the paths whose children the user may not list
   #asking = null;
   #due = new Map(); // path -> the timer that refreshes its children
   #letters = { word: "", at: 0 };
@@ -61,6 +72,11 @@ export class BranchList {
     this.#into(this.#branches.indexOf(path));
   }
 
+  /** Whether the user may not list the children of a node. */
+  isDenied(path) {
+    return this.#denied.has(path);
+  }
+
   /** Refresh the children of every visible expanded node. */
   refresh() {
     for (const path of this.#branches.opened) this.#load(path);
@@ -91,9 +107,11 @@ export class BranchList {
       const { children, stat } = await this.#session().getChildren(path, true);
       this.#branches.set(path, children);
       this.#branches.know(path, stat);
+      this.#denied.delete(path);
     } catch (error) {
-      if (error.code === NO_NODE) this.#branches.set(path, null);
-      else if (error.code !== LOST) this.#tell(`${path}: ${error.message}`);
+      if (error.code === NO_PERMISSION) this.#denied.add(path);
+      if (error.code === NO_NODE || error.code === NO_PERMISSION) this.#branches.set(path, null);
+      else if (!isDisconnected(error)) this.#tell(`${visible(path)}: ${error.message}`);
     }
     this.#draw();
   }
@@ -117,13 +135,14 @@ export class BranchList {
     const open = this.#branches.isOpen(path) && count !== 0;
     const leaf = count === 0;
     const name = visible(nameOf(path));
-    const [head, rest] = splitAtDifference(name, this.#branches.neighbours({ path, depth, at }).map(visible));
+    const parts = splitAtDifferences(name, this.#branches.neighbours({ path, depth, at }).map(visible));
     const row = el("div", {
       role: "treeitem", id: `znode-${index}`, class: `label${leaf ? " leaf" : ""}`, "data-path": path, title: name,
       "aria-level": depth + 1, "aria-posinset": at, "aria-setsize": of, "aria-expanded": leaf ? null : String(open),
       "aria-current": path === this.#current ? "true" : null, "aria-selected": String(path === this.#current),
     }, el("span", { class: "twig", "aria-hidden": "true" }, leaf ? "·" : open ? "▾" : "▸"),
-    el("bdi", { class: "name" }, head ? el("span", { class: "shared" }, head) : null, el("span", {}, rest)),
+    el("bdi", { class: "name" }, nameSpans(parts)),
+    this.#denied.has(path) ? el("span", { class: "count dim" }, "no access") : null,
     count ? el("span", { class: "count dim" }, count.toLocaleString("en")) : null,
     this.#branches.isEphemeral(path) ? el("abbr", { class: "count dim", title: "ephemeral: deleted when its client's session ends" }, "eph.") : null);
     row.style.top = `${index * ROW}px`;

@@ -34,7 +34,7 @@ const HINT =
 
 /** The view. */
 export function mount(root, { model }) {
-  styled("/views/charts.css");
+  styled("views/charts.css");
   const windows = WINDOWS_S.map((s) =>
     el("option", { value: s, selected: s === WINDOW_S }, s < 120 ? `${s} s` : `${s / 60} min`),
   );

@@ -2,7 +2,7 @@
 // visible. A peer lists a limited number of clients, so it searches them itself. The page filters its replies again,
 // because they may be for an earlier search, or from an earlier release, which ignores the search.
 import { cardRow, el, whileShown } from "./dom.js";
-import { paced, who } from "./event_text.js";
+import { arrange, paced, who } from "./event_text.js";
 import { StaleNote, describeStalePeers } from "./stale_note.js";
 import { asAddress, visible } from "../model/paths.js";
 import { sessionText } from "../model/state.js";
@@ -10,6 +10,7 @@ import { sessionText } from "../model/state.js";
 const ASK_MS = 2000;
 const TYPING_MS = 200; // a peer disconnects a page that sends a request for every key
 const SEARCH_CHARS_MAX = 1000; // keeps a request below the peer's size limit
+const ROWS_MAX = 200; // a longer table takes so long to lay out that typing lags
 const HEADINGS = ["Session", "Peer", "Address", "Identity", "Timeout", "Requests", "Watches", "Ephemeral znodes"];
 const OWN = /^admin:/; // this page's session, and those of others like it
 
@@ -23,7 +24,7 @@ export function mount(root, { model, feeds }) {
   root.append(el("div", { class: "row" }, words, count), note.root, el("div", { class: "scrolled" }, el("table", { class: "clients cards" }, el("thead", {}, el("tr", {}, heads)), rows)));
   let timer = null;
   let typing = null;
-  let last = "";
+  const drawRows = rowCache(rows);
   let wanted = ""; // the session named in the URL
   const searched = () => words.value.trim().toLowerCase();
   const ask = () => {
@@ -37,15 +38,13 @@ export function mount(root, { model, feeds }) {
     const all = told.flatMap(({ id, clients }) => clients.map((client) => ({ id, ...client, name: sessionText(client.session) })));
     const found = all.filter(({ name, address, paths, identities = [] }) => [name, address, ...identities, ...paths].some((text) => text.toLowerCase().includes(part)));
     const left_out = told.reduce((sum, each) => sum + each.left_out, 0);
-    const unlisted = left_out - told.reduce((sum, each) => sum + (each.unmatched ?? 0), 0);
+    const shown = found.slice(0, ROWS_MAX);
+    const unlisted = found.length - shown.length + left_out - told.reduce((sum, each) => sum + (each.unmatched ?? 0), 0);
     const reason = told.find((each) => each.reason)?.reason ?? "";
     const said = model.recording ? "a recording holds no clients" : reason ||
-      `${found.length} of ${all.length + left_out} clients, as they are now${unlisted ? `; ${unlisted} are not listed` : ""}`;
-    const key = JSON.stringify([said, found], (_, value) => (typeof value === "bigint" ? String(value) : value));
-    if (key === last) return;
-    last = key;
-    count.textContent = said;
-    rows.replaceChildren(...found.map(row));
+      `${shown.length} of ${all.length + left_out} clients, as they are now${unlisted ? `; ${unlisted} are not listed` : ""}`;
+    if (count.textContent !== said) count.textContent = said;
+    drawRows(shown);
   };
   words.addEventListener("input", () => {
     clearTimeout(typing);
@@ -67,12 +66,29 @@ export function mount(root, { model, feeds }) {
   };
 }
 
+/** Return a function that shows clients in `body`. It keeps the row of each client of which only the counter has changed. */
+function rowCache(body) {
+  let known = new Map();
+  return (clients) => {
+    known = new Map(clients.map((client) => {
+      const key = JSON.stringify({ ...client, session: null, requests: null });
+      const element = known.get(key) ?? row(client);
+      const [cell, text] = [element.cells[HEADINGS.indexOf("Requests")], client.requests.toLocaleString("en")];
+      if (cell.textContent !== text) cell.textContent = text;
+      return [key, element];
+    }));
+    arrange(body, [...known.values()]);
+  };
+}
+
 function row({ id, name, address, timeout_ms, requests, ephemerals, paths, identities = [], watches = null }) {
   const links = paths.flatMap((path) => [el("a", { href: `#tree${asAddress(path)}` }, visible(path)), " "]);
+  const rest = ephemerals - paths.length;
+  if (rest) links.push(`${paths.length ? "and " : ""}${rest.toLocaleString("en")}${paths.length ? " more" : ""}`);
   return cardRow(HEADINGS, [
     el("td", { class: "mono" }, name), el("td", {}, who(id)), el("td", { class: "mono" }, OWN.test(address) ? "a web page session" : address),
     el("td", { class: "mono" }, visible(identities.join(", "))),
     el("td", { class: "num" }, `${timeout_ms / 1000} s`), el("td", { class: "num" }, requests.toLocaleString("en")),
     el("td", { class: "num" }, watches?.toLocaleString("en")),
-    el("td", { class: "mono" }, links.length || !ephemerals ? links : ephemerals.toLocaleString("en"))]);
+    el("td", { class: "mono" }, links)]);
 }

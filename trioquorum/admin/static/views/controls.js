@@ -1,6 +1,6 @@
 // The controls of `trioquorum ensemble` and the simulator: kill, pause, restart and partition peers.
 import { encode } from "../net/msgpack.js";
-import { framesOf, protocols, socketUrl } from "../net/feed.js";
+import { framesOf, ownAdmin, protocols, socketUrl } from "../net/feed.js";
 import { button, colour, el } from "./dom.js";
 import { leaderOf } from "../model/diagnosis.js";
 
@@ -14,6 +14,7 @@ const LOOKS = { running: "●", paused: "‖", ended: "✕" };
 export function mount(root, context) {
   const { model, feeds, token, toast } = context;
   let socket = null;
+  let shownGroups = "[]";
   const order = (what) => {
     if (socket?.readyState === WebSocket.OPEN) socket.send(encode(what));
     else toast("The ensemble does not respond.");
@@ -46,9 +47,12 @@ export function mount(root, context) {
     if (rows.children.length !== frame.peers.length) rows.replaceChildren(...frame.peers.map(({ id }) => row(id, order)));
     frame.peers.forEach((peer, at) => update(rows.children[at], peer));
     heal.disabled = frame.groups.length === 0;
+    if (shownGroups === JSON.stringify(frame.groups)) return; // Keep the sides that the user is choosing.
+    shownGroups = JSON.stringify(frame.groups);
+    for (const tr of rows.children) showSide(tr, frame.groups);
   };
   const dial = () => {
-    socket = new WebSocket(socketUrl(location.origin, "/ensemble"), protocols("trioquorum.ensemble", token));
+    socket = new WebSocket(socketUrl(ownAdmin(), "/ensemble"), protocols("trioquorum.ensemble", token));
     socket.binaryType = "arraybuffer";
     socket.onmessage = ({ data }) => framesOf(data).forEach(take);
     socket.onclose = () => {
@@ -86,6 +90,12 @@ function update(tr, { state, code }) {
     each.disabled = !may[each.dataset.do];
     each.hidden = each.dataset.do === (state === "paused" ? "pause" : "resume");
   }
+}
+
+/** Select the side that a peer is on, or the first side if there is no partition. */
+function showSide(tr, groups) {
+  const side = groups.findIndex((group) => group.includes(Number(tr.dataset.peer)));
+  tr.querySelectorAll(".sides input").forEach((input, at) => { input.checked = at === Math.max(0, side); });
 }
 
 /** Partition the leader from all other peers. */

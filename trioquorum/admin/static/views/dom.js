@@ -4,7 +4,12 @@ const SVG = "http://www.w3.org/2000/svg";
 export const COLOURS = 7;
 const REVOKE_MS = 1000;
 
-/** An HTML element with attributes (true: present, false or null: absent) and children. */
+/**
+ * An HTML element with attributes (true: present, false or null: absent) and children.
+ * @template {keyof HTMLElementTagNameMap} Name
+ * @param {Name} name
+ * @returns {HTMLElementTagNameMap[Name]}
+ */
 export function el(name, attributes = {}, ...children) {
   return fill(document.createElement(name), attributes, children);
 }

@@ -4,7 +4,6 @@ import { rounds } from "./rounds.js";
 import { columnFor, diagram, drawable, heads, widthOf } from "./sequence.js";
 import { paced, styled, told, who } from "./event_text.js";
 import { lifeBefore, stepsOf, summaryOf } from "../model/elections.js";
-import { newestOf } from "../model/replay.js";
 import { peersText } from "../model/words.js";
 
 const QUIET = new Set(["link_up", "link_down"]);
@@ -15,7 +14,7 @@ const INLINE_STEPS_MAX = 80; // a longer diagram gets its own scrollbar, so that
 
 /** The view; see `Explained` for what it shows. */
 export function mount(root, { model, book }) {
-  styled("/views/election.css");
+  styled("views/election.css");
   const explained = new Explained(root, model, book);
   return whileShown(
     model,
@@ -40,6 +39,7 @@ class Explained {
   #book;
   #steps = [];
   #chosen = null; // began_ms of the selected election; null follows the shown time
+  #isAhead = false; // whether it came after the newest election when it was selected
   #pick = null; // key of the step that was picked
   #last = "";
 
@@ -91,12 +91,15 @@ class Explained {
   }
 
   #current() {
-    return this.#book.elections.find(({ began_ms }) => began_ms === this.#chosen) ?? this.#newest();
+    const newest = this.#newest();
+    // A user who has gone to a later entry, such as a rejoin, still follows the present.
+    if (this.#isAhead && newest?.began_ms > this.#chosen) this.#chosen = null;
+    return this.#book.elections.find(({ began_ms }) => began_ms === this.#chosen) ?? newest;
   }
 
   /** The newest at the shown time; one in which a peer only rejoined its leader is skipped. */
   #newest() {
-    return newestOf(this.#book.elections, this.#model.live ? Infinity : this.#model.now_ms, this.#model.members) ?? this.#book.elections[0];
+    return this.#book.newest ?? this.#book.elections[0];
   }
 
   #choices(election) {
@@ -112,6 +115,7 @@ class Explained {
 
   #choose(began_ms) {
     this.#chosen = began_ms === this.#newest()?.began_ms ? null : began_ms;
+    this.#isAhead = this.#model.live && began_ms > this.#newest()?.began_ms;
     this.render();
   }
 

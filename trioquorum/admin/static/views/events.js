@@ -10,7 +10,7 @@ const VOTES = new Set(["round_started", "vote_changed"]);
 
 /** The view. */
 export function mount(root, { model, toast }) {
-  styled("/views/events.css");
+  styled("views/events.css");
   const peer = el("select", { "aria-label": "Peer" });
   const words = el("input", {
     type: "search",
@@ -75,15 +75,12 @@ export function mount(root, { model, toast }) {
     const changes = framesOf(model, ({ fact }) => fact.event === "vote_changed");
     const textOf = (frame, mine) =>
       frame.fact.event === "elected" && !tookPart(frame, changes) ? joinText(frame.fact) : sentence(frame.fact, mine);
+    const votes = votesBefore(framesOf(model, ({ fact }) => VOTES.has(fact.event) || fact.event === "vote_heard"));
+    const rowText = (frame) => `${frame.fact.event} ${clock(frame.wall_ms)} ${frame.peer ? `peer ${frame.peer}` : ""} ${textOf(frame, votes.get(frame))}`;
     const found = [];
     for (let at = shown.length - 1; at >= 0 && found.length < ROWS_MAX; at--) {
-      if (!wanted || `${shown[at].fact.event} ${textOf(shown[at])}`.toLowerCase().includes(wanted))
-        found.push(shown[at]);
+      if (!wanted || rowText(shown[at]).toLowerCase().includes(wanted)) found.push(shown[at]);
     }
-    const votes = votesBefore(
-      framesOf(model, ({ fact }) => VOTES.has(fact.event) || fact.event === "vote_heard"),
-      new Set(found),
-    );
     arrange(
       rows,
       found.map((frame) => {
@@ -98,12 +95,12 @@ export function mount(root, { model, toast }) {
   return whileShown(model, paced(draw));
 }
 
-/** For each wanted frame, the previous vote of its peer. */
-function votesBefore(frames, wanted) {
+/** For each frame, the previous vote of its peer. */
+function votesBefore(frames) {
   const votes = new Map();
   const found = new Map();
   for (const frame of frames) {
-    if (wanted.has(frame)) found.set(frame, votes.get(frame.peer) ?? null);
+    found.set(frame, votes.get(frame.peer) ?? null);
     if (VOTES.has(frame.fact.event)) votes.set(frame.peer, frame.fact);
   }
   return found;

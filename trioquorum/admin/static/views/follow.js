@@ -1,5 +1,6 @@
 // One transaction from its request to its commit on every peer, as the feeds report it.
 import { big, zxidText } from "../model/state.js";
+import { peersText } from "../model/words.js";
 import { colour, el } from "./dom.js";
 
 const WAIT_MS = 3000; // time to wait for all peers to report the commit
@@ -8,13 +9,13 @@ const WAIT_MS = 3000; // time to wait for all peers to report the commit
 export class Follower {
   root = el("details", { class: "follow", hidden: true });
   #path = "";
+  #selected = null;
+  #zxid = null;
   #until = 0; // until this time, the steps are still arriving
-  #model;
   #feeds;
   #received = [];
 
   constructor(model, feeds) {
-    this.#model = model;
     this.#feeds = feeds;
     feeds.trace(true);
     model.addEventListener("event", ({ detail }) => {
@@ -23,28 +24,41 @@ export class Follower {
     });
   }
 
-  /** Show the write `zxid` to `path`; times are the browser's. */
-  follow(path, zxid, sent_ms, replied_ms) {
+  /** Show the write `zxid` to `path`, while the node `owner` is selected; times are the browser's. */
+  follow(path, zxid, sent_ms, replied_ms, owner = path) {
     this.#until = Date.now() + WAIT_MS;
-    this.#path = path;
-    this.at(path);
+    this.#path = owner;
+    this.#zxid = zxid;
+    this.root.hidden = (this.#selected ?? owner) !== owner;
     const show = () => {
-      if (path !== this.#path) return;
+      if (zxid !== this.#zxid) return;
       const steps = this.#steps(zxid, sent_ms, replied_ms);
       const committed = steps.filter(({ kind }) => kind === "committed");
-      const missing = this.#feeds.heard().length - committed.length;
+      const unreported = this.#feeds.heard().filter((id) => !committed.some(({ who }) => who === id));
+      const untraced = unreported.filter((id) => this.#feeds.untraced().includes(id));
       const after_ms = (committed.at(-1)?.ms ?? replied_ms) - sent_ms;
-      const where = missing > 0 ? `on ${committed.length} of ${this.#feeds.heard().length} peers` : "on all reachable peers";
-      const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where} after ${Math.max(0, after_ms)} ms`);
+      const where = unreported.length ? `and acknowledged after ${replied_ms - sent_ms} ms` : `on all reachable peers after ${Math.max(0, after_ms)} ms`;
+      const gap = untraced.length ? `. Too many pages are open to trace it on ${peersText(untraced)}`
+        : unreported.length ? `. No commit is reported by ${peersText(unreported)}` : "";
+      const summary = el("summary", {}, `Written to ${path} as ${zxidText(zxid)}, ${where}${gap}`);
       this.root.replaceChildren(summary, ...timeline(steps, sent_ms));
       this.#reveal();
-      if (missing > 0 && Date.now() < this.#until) setTimeout(show, 120);
+      if (unreported.length && Date.now() < this.#until) setTimeout(show, 120);
     };
     show();
   }
 
+  /** Remove the trace. */
+  clear() {
+    this.#path = "";
+    this.#zxid = null;
+    this.root.hidden = true;
+    this.root.replaceChildren();
+  }
+
   /** Show the timeline only while the selected node, `path`, is the one that was written. */
   at(path) {
+    this.#selected = path;
     this.root.hidden = path !== this.#path;
     this.#reveal();
   }

@@ -3,7 +3,7 @@ import { button, clock, download, el } from "./dom.js";
 import { Player, SPEEDS } from "./player.js";
 import { Timeline } from "./timeline.js";
 import { read, written } from "../model/recording.js";
-import { newestOf, replayOf } from "../model/replay.js";
+import { replayOf } from "../model/replay.js";
 
 const RENDER_MS = 100;
 const AGAIN_MS = 2000;
@@ -12,7 +12,7 @@ const FINE_MS = 10; // a step with Shift
 
 /** The bar; it drives the shown time of the model. */
 export function mount(root, context) {
-  const { model, feeds, toast } = context;
+  const { model } = context;
   const slider = el("input", { type: "range", id: "scrub", min: 0, max: 0, value: 0, step: 1, "aria-label": "Time shown" });
   const shown = el("output", { class: "mono num", for: "scrub" });
   const zone = el("span", { class: "dim wide", title: "All times on this page are in UTC" }, "UTC");
@@ -54,7 +54,7 @@ export function mount(root, context) {
     model.scrub(to_ms >= newest ? null : Math.max(oldest, to_ms));
   });
   file.addEventListener("change", () => {
-    if (file.files.length) opened(file.files[0], { model, feeds, toast });
+    if (file.files.length) opened(file.files[0], context);
     file.value = "";
   });
 
@@ -106,7 +106,7 @@ function sparing(draw) {
 
 /** Replay the last election before the shown time in slow motion, and stop after it. */
 function again({ model, book, toast }, player, speed) {
-  const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
+  const election = book.newest;
   if (!election) return toast("There is no election in the recorded time.");
   model.dispatchEvent(new Event("replay"));
   const { from_ms, to_ms, speed: times } = replayOf(election);
@@ -130,9 +130,10 @@ function saved(model) {
 }
 
 /** Show a recording instead of the live ensemble; an invalid file changes nothing. */
-async function opened(file, { model, feeds, toast }) {
+async function opened(file, { model, feeds, toast, mayEndSession }) {
   try {
     const { head, frames } = read(new Uint8Array(await file.arrayBuffer()));
+    if (!mayEndSession()) return;
     feeds.stop();
     model.load(head, frames);
   } catch (error) {

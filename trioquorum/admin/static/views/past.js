@@ -1,6 +1,7 @@
 // The History tab of a znode, and a slider through the history of its subtree.
 import { sizeText } from "../model/bytes.js";
 import { visible } from "../model/paths.js";
+import { zxidText } from "../model/state.js";
 import { count, dateText as moment } from "../model/words.js";
 import { button, el } from "./dom.js";
 import { styled } from "./event_text.js";
@@ -10,6 +11,7 @@ const STEPS = 500; // of the slider
 const ROWS = 400; // znodes of an old tree
 const BRIEF = 80; // letters
 const PAUSE_MS = 200; // debounce time of the slider: each query starts a process on the peer
+const RECURSIVE_MS = 5000; // the longest pause between two steps of one recursive deletion
 const WORDS = { created: "created", changed: "changed", acl: "ACL changed", deleted: "deleted" };
 
 const BURSTS = { created: "created # znodes", changed: "wrote # values", acl: "changed # ACLs", deleted: "deleted # znodes" };
@@ -20,11 +22,23 @@ const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replac
 const undoCommand = (path, at, options) =>
   el("code", { class: "command" }, ["trioquorum", "undo", path, "--at", at, ...options].map(quoted).join(" "));
 
-function burstText({ session, client, change, count: size, paths, first, last, before }, options) {
+function burstText({ session, client, change, count: size, paths, first, last, before }, restore, options) {
   const who = session ? `Session ${session}${client ? ` from ${client}` : ""}` : "One session";
+  const undo = (path) => [button(`Undo it in ${visible(path)}…`, () => restore.subtree(path, () => before), { class: "small" }), undoCommand(path, before, options)];
   return el("p", { class: "burst" },
-    `${who} ${BURSTS[change].replace("#", size.toLocaleString("en"))} between ${moment(first.time_ms)} and ${moment(last.time_ms)}. `,
-    "This shows how to undo that; add --go to do it:", paths.map((path) => undoCommand(path, before, options)));
+    `${who} ${BURSTS[change].replace("#", size.toLocaleString("en"))} between ${moment(first.time_ms)} and ${moment(last.time_ms)}. `, paths.flatMap(undo));
+}
+
+/**
+ * The last zxid at which a deleted subtree was complete. A client deletes the descendants first, one by one.
+ * `found` are the subtree's changes, newest first, which begin with the deletion of its top.
+ */
+function zxidBeforeDeletion({ found, rest }) {
+  const burst = rest.bursts?.find(({ change, last }) => change === "deleted" && last.zxid === found[0].zxid);
+  if (burst) return burst.before;
+  const continues = (change, next) => change?.change === "deleted" && change.session === next.session && next.time_ms - change.time_ms < RECURSIVE_MS;
+  const first = found.find((change, at) => !continues(found[at + 1], change));
+  return zxidText(BigInt(first.zxid) - 1n);
 }
 
 /** What a response lacks, as sentences. */
@@ -64,12 +78,12 @@ export class PastView {
   #said = el("p", { class: "dim", role: "status" });
 
   /**
-   * `ask(question)` as `askPast`; `restore(version)` puts back a znode as a history query describes it; `options()` are the
+   * `ask(question)` as `askPast`; `restore` has the actions `version`, `acl` and `subtree` of `NodeView`; `options()` are the
    * command-line options that name this ensemble.
    */
   constructor(ask, restore, options = () => []) {
     this.#options = options;
-    styled("/views/past.css");
+    styled("views/past.css");
     this.#ask = ask;
     this.#restore = restore;
     this.root = el("details", { class: "past" }, el("summary", {}, "History"), this.#said, this.#bursts, this.#list);
@@ -78,9 +92,15 @@ export class PastView {
 
   /** Show the history of a znode, also of one that is gone. */
   show(path) {
-    if (path !== this.#path) for (const part of [this.#list, this.#bursts]) part.replaceChildren();
     this.#path = path;
     this.#read();
+  }
+
+  /** Remove the history, because another znode was selected. */
+  clear() {
+    this.#path = null;
+    this.#asked += 1;
+    for (const part of [this.#list, this.#bursts, this.#said]) part.replaceChildren();
   }
 
   async #read() {
@@ -92,7 +112,7 @@ export class PastView {
       const { found, rest } = await this.#ask({ want: "changes", path, count: CHANGES });
       if (asked !== this.#asked) return;
       this.#list.replaceChildren(...found.map((change) => this.#entry(change, found)));
-      this.#bursts.replaceChildren(...(rest.bursts ?? []).map((burst) => burstText(burst, this.#options())));
+      this.#bursts.replaceChildren(...(rest.bursts ?? []).map((burst) => burstText(burst, this.#restore, this.#options())));
       this.#said.textContent = [...omissions(rest, "change"), rest.left_out ? `Not shown: ${count(rest.left_out, "older change")}.` : "",
         rest.seen_from ? `The logs go back to ${moment(rest.seen_from.time_ms)}.` : ""].filter(Boolean).join(" ");
     } catch (error) {
@@ -100,26 +120,22 @@ export class PastView {
     }
   }
 
-  /** Put back the state after `change`. A deleted znode continues with the sequence number that it had last. */
-  async #putBack({ path, zxid }, newest) {
-    const state = async (at) => (await this.#ask({ want: "tree", path, at, depth: 0 })).found[0];
-    try {
-      const node = await state(zxid);
-      if (!node) throw new Error("you may not read it");
-      const last = newest.change === "deleted" && await state(`0x${(BigInt(newest.zxid) - 1n).toString(16)}`).catch(() => null);
-      const { cversion, children } = last || node;
-      await this.#restore({ ...node, cversion, children });
-    } catch (error) {
-      this.#said.textContent = `That version cannot be restored: ${error.message}`;
-    }
+  #entry(change, [newest]) {
+    const line = el("div", { class: "row" }, el("span", {}, headline(change)), el("span", { class: "grow" }), this.#action(change, newest));
+    return el("li", { "data-zxid": change.zxid }, line, difference(change));
   }
 
-  #entry(change, [newest]) {
-    const { zxid } = change;
-    const back = change.change === "deleted" ? null
-      : change.kind === "ephemeral" ? el("span", { class: "dim" }, "ephemeral: it belongs to its session")
-        : button("Put this version back", () => this.#putBack(change, newest), { class: "small" });
-    return el("li", { "data-zxid": zxid }, el("div", { class: "row" }, el("span", {}, headline(change)), el("span", { class: "grow" }), back), difference(change));
+  #action(change, newest) {
+    const { path, zxid } = change;
+    const small = (text, act) => button(text, act, { class: "small" });
+    if (change.kind === "ephemeral") return el("span", { class: "dim" }, "ephemeral: it belongs to its session");
+    if (change.change === "deleted") {
+      const findMoment = async () => zxidBeforeDeletion(await this.#ask({ want: "changes", path, below: true, last: zxid, count: STEPS }));
+      return small("Restore the subtree…", () => this.#restore.subtree(path, findMoment));
+    }
+    if (change.change !== "acl") return small("Put this value back…", () => this.#restore.version(change, newest));
+    const fail = (error) => { this.#said.textContent = `That ACL cannot be restored: ${error.message}.`; };
+    return newest.change === "deleted" || !change.acl ? null : small("Put this ACL back…", () => this.#restore.acl(change).catch(fail));
   }
 }
 
@@ -127,6 +143,7 @@ export class PastView {
 export class PastTree {
   #ask;
   #chosen;
+  #restore;
   #options;
   #notes = [];
   #ends = el("div", { class: "row dim num ends" });
@@ -139,37 +156,44 @@ export class PastTree {
   #rows = el("ul", { class: "mono old-tree" });
   #hint = el("div", { class: "dim" });
 
-  /** `chosen()` is the path whose past is wanted; `options()` as for `PastView`. */
-  constructor(ask, chosen, options = () => []) {
+  /** `chosen()` is the path whose past is wanted; the others are as for `PastView`. */
+  constructor(ask, chosen, restore, options = () => []) {
     this.#options = options;
-    styled("/views/past.css");
+    styled("views/past.css");
     this.#ask = ask;
     this.#chosen = chosen;
+    this.#restore = restore;
     this.root = el("details", { class: "past-tree" }, el("summary", {}, "The tree in the past"), this.#slider, this.#ends, this.#said, this.#rows, this.#hint);
     this.root.addEventListener("toggle", () => this.begin());
     this.#slider.addEventListener("input", () => {
       this.#name();
+      this.#hint.replaceChildren(); // Its button would restore the previous moment.
       clearTimeout(this.#waiting);
       this.#waiting = setTimeout(() => this.#look(), PAUSE_MS);
     });
   }
 
-  /** Load the changes of the selected subtree; the slider begins at the present. */
+  /** Load the changes of the selected subtree; the slider begins at the present, or before the subtree's deletion. */
   async begin() {
-    if (!this.root.open) return;
     const asked = ++this.#asked;
+    this.#changes = [];
+    for (const part of [this.#rows, this.#hint, this.#ends]) part.replaceChildren();
+    if (!this.root.open) return;
     this.#path = this.#chosen();
     this.#said.textContent = "The peer is searching its logs…";
     try {
       const { found, rest } = await this.#ask({ want: "changes", path: this.#path, below: true, count: STEPS });
       if (asked !== this.#asked) return;
+      const isDeleted = found[0]?.change === "deleted" && found[0].path === this.#path;
+      const before = isDeleted && zxidBeforeDeletion({ found, rest });
       this.#changes = found.reverse();
+      const start = before ? found.findIndex(({ zxid }) => BigInt(zxid) > BigInt(before)) : found.length - 1;
+      if (before) found.splice(start, 0, { zxid: before, time_ms: found[start].time_ms, isBeforeDeletion: true });
       this.#notes = [...omissions(rest, "change"), rest.left_out ? `The slider omits ${count(rest.left_out, "older change")}.` : "",
-        ...(rest.bursts ?? []).map((burst) => burstText(burst, this.#options()))];
+        ...(rest.bursts ?? []).map((burst) => burstText(burst, this.#restore, this.#options()))];
       this.#ends.replaceChildren(...[found[0], found.at(-1)].filter(Boolean).map(({ time_ms }) => el("span", {}, moment(time_ms))));
-      for (const part of [this.#rows, this.#hint]) part.replaceChildren();
-      this.#slider.max = Math.max(0, found.length - 1);
-      this.#slider.value = this.#slider.max;
+      this.#slider.max = String(Math.max(0, found.length - 1));
+      this.#slider.value = String(Math.max(0, start));
       this.#name();
       await this.#look();
     } catch (error) {
@@ -179,21 +203,25 @@ export class PastTree {
 
   #name() {
     const change = this.#changes[Number(this.#slider.value)];
-    if (change) this.#said.replaceChildren(`${visible(change.path)}: `, ...headline(change).filter(Boolean));
+    if (change?.isBeforeDeletion) this.#said.textContent = `${visible(this.#path)} just before it was deleted`;
+    else if (change) this.#said.replaceChildren(`${visible(change.path)}: `, ...headline(change).filter(Boolean));
     else this.#said.textContent = `Nothing below ${visible(this.#path)} changed since the logs begin.`;
   }
 
   async #look() {
     const change = this.#changes[Number(this.#slider.value)];
+    const path = this.#path;
     if (!change) return;
     try {
-      const { found, rest } = await this.#ask({ want: "tree", path: this.#path, at: change.zxid });
+      const { found, rest } = await this.#ask({ want: "tree", path, at: change.zxid });
       if (change !== this.#changes[Number(this.#slider.value)]) return; // moved on meanwhile
       this.#rows.replaceChildren(...found.slice(0, ROWS).map((node) => row(node, node.path === change.path)));
       const more = found.length > ROWS ? `Not shown: ${count(found.length - ROWS, "more znode")}. ` : "";
       const notes = [more, ...omissions(rest, "znode"), ...this.#notes].filter(Boolean).flatMap((note) => [note, " "]);
-      this.#hint.replaceChildren("To restore this state, run this, and then add --go:", undoCommand(this.#path, change.zxid, this.#options()), ...notes);
+      const restore = button("Restore this state…", () => this.#restore.subtree(path, () => change.zxid));
+      this.#hint.replaceChildren(restore, " or run:", undoCommand(path, change.zxid, this.#options()), ...notes);
     } catch (error) {
+      if (change !== this.#changes[Number(this.#slider.value)]) return;
       for (const part of [this.#rows, this.#hint]) part.replaceChildren();
       this.#said.textContent = `The tree at that time cannot be shown: ${error.message}`;
     }

@@ -112,7 +112,7 @@ class Picture {
     const model = this.#model;
     const fault = model.recording?.kind === "simulation" ? model.events(NEMESIS, model.now_ms - FAULT_LABEL_MS).at(-1)?.fact : null;
     this.#struck.hidden = fault?.event !== "struck";
-    if (!this.#struck.hidden) this.#struck.textContent = `↯ ${fault.fault.replaceAll("_", " ")}: ${fault.what}`;
+    if (!this.#struck.hidden) this.#struck.title = this.#struck.textContent = `↯ ${fault.fault.replaceAll("_", " ")}: ${fault.what}`;
   }
 }
 

@@ -2,7 +2,6 @@
 import { button, el } from "./dom.js";
 import { paced, who } from "./event_text.js";
 import { degradationsOf, isResponsive, leaderOf, diagnose, partitionText } from "../model/diagnosis.js";
-import { newestOf } from "../model/replay.js";
 import { lasted, timeText } from "../model/words.js";
 
 const FRESH_MS = 20000; // the replay button is highlighted for this long after an election
@@ -26,7 +25,7 @@ export function mount(root, context) {
       last = key;
       lines.replaceChildren(...found.map(({ nodes, kind }) => el("li", { class: `matter ${kind}` }, nodes)));
     }
-    const election = newestOf(book.elections, model.live ? Infinity : model.now_ms);
+    const election = book.newest;
     offer.hidden = election?.leader === undefined || election.leader === null;
     back.hidden = model.live || model.recording !== null;
     if (offer.hidden) return;

@@ -1,31 +1,66 @@
-// Subtree operations: copy, move, export, import, and setting one ACL on all nodes.
-import { letsChange } from "./acl.js";
+// Subtree operations: delete, copy, move, export, import, and setting one ACL on all nodes.
+import { letsChange, LOCKED_OUT } from "./acl.js";
 import { button, download, el } from "./dom.js";
-import { openPlan, znodes } from "./plan.js";
+import { AclQuestion, openPlan, znodes } from "./plan.js";
 import { sizeText } from "../model/bytes.js";
 import { asAddress, nameOf, parentOf, typed, visible } from "../model/paths.js";
-import { runBulk } from "../net/bulk.js";
+import { planBulk, queryBulk } from "../net/bulk.js";
+import { NO_NODE, NODE_EXISTS } from "../net/session.js";
 import { copyable, survey } from "../net/subtree.js";
+import { readAcl, requireSameZnode } from "../net/writes.js";
 
 const FILE_BYTES_MAX = 100_000_000; // as in admin/subtrees.py
 
-/**
- * The buttons for a znode.
- * @param {object} session
- * @param {string} path
- * @param {{toast: function(string): void, changed: function(string): void}} tell `changed`: the children of a path have changed
- */
-export function subtreeButtons(session, path, tell) {
+/** @typedef {import("./tree_browser.js").TreeContext} TreeContext */
+
+/** The buttons for the subtree at `path`. */
+export function subtreeButtons(path, /** @type {TreeContext} */ context) {
   const file = el("input", { type: "file", hidden: true, accept: ".json,application/json", class: "import", "aria-label": "File to import" });
   file.addEventListener("change", () => {
     const [chosen] = file.files;
     file.value = "";
-    if (chosen) askImport(session, path, chosen, tell);
+    if (chosen) askImport(path, chosen, context);
   });
   return el("div", { class: "row subtree" }, el("span", { class: "dim" }, "Subtree:"),
-    button("Copy or move…", () => askCopy(session, path, tell), { disabled: path === "/" }),
-    button("Export…", () => askExport(session, path, tell), { title: "Save data and ACLs as a JSON file" }),
+    button("Copy or move…", () => askCopy(path, context), { disabled: path === "/" }),
+    button("Export…", () => askExport(path, context), { title: "Save data and ACLs as a JSON file" }),
     button("Import…", () => file.click(), { title: "Create the znodes of such a file below this one" }), file);
+}
+
+/** Wait for a plan's `work`. Whatever its outcome, then read the znodes at `paths` and their parents again. */
+export function refreshing(work, paths, /** @type {TreeContext} */ { changed }) {
+  return work.finally(() => paths.flatMap((path) => [path, parentOf(path)]).forEach((path) => changed(path)));
+}
+
+/** The question that `trioquorum import` and `undo` ask with `--acls`. */
+export const keepOrReplace = (source) =>
+  new AclQuestion({ keep: "Keep the current ACLs, and give them to new children", replace: `Replace them with the ACLs ${source}` });
+
+/** Ask for confirmation, then delete the znode that `base` describes, and exactly the descendants that were counted. */
+export function askDeletion({ path, czxid }, /** @type {TreeContext} */ context) {
+  const { session, writes, changed } = context;
+  let isRecreated = false;
+  const isGone = async () => {
+    const now = await readAcl(session, path).catch((error) => (error.code === NO_NODE ? null : Promise.reject(error)));
+    isRecreated = now !== null && now.czxid !== czxid;
+    return now?.czxid !== czxid;
+  };
+  const prepare = async (progress) => {
+    const plan = await planBulk(session, { do: "delete", path }, progress).finally(() => changed(path));
+    requireSameZnode(czxid, (await readAcl(session, path)).czxid);
+    const below = plan.changed - 1;
+    const run = async (running) => {
+      await refreshing(plan.apply(running, isGone), [path], context);
+      return isRecreated ? "That znode is gone, but another client has created one with the same path" : `${znodes(plan.changed)} deleted`;
+    };
+    return {
+      said: below ? `This also deletes the ${znodes(below)} below it:` : "There is nothing below it.",
+      lines: plan.examples.map(([, each]) => each).filter((each) => each !== path).map(visible),
+      total: below,
+      actions: [{ label: `Delete ${znodes(plan.changed)}`, look: "danger", subject: `the deletion of ${visible(path)}`, run }],
+    };
+  };
+  openPlan({ title: `Delete ${visible(path)}?`, prepare }, writes);
 }
 
 /** A field for a path. An unedited value is used as it is: its names may begin or end with blanks. */
@@ -37,7 +72,7 @@ function targetField(path) {
 
 const go = (path) => { location.hash = `tree${asAddress(path)}`; };
 
-/** What `copyable` found, as a sentence. */
+/** Describe the result of `copyable` in a sentence. */
 function inWords({ nodes, bytes, ephemerals }) {
   const out = ephemerals.length ? ` Left out, since they belong to the sessions of clients: ${znodes(ephemerals.length).replace("znode", "ephemeral znode")}.` : "";
   return `${znodes(nodes.length)} with ${sizeText(bytes)} of data.${out}`;
@@ -45,91 +80,111 @@ function inWords({ nodes, bytes, ephemerals }) {
 
 const count = (session, path, { signal, say }) => survey(session, path, { signal, told: (found) => say(`${znodes(found)} counted…`) });
 
-function askCopy(session, path, tell) {
+function askCopy(path, /** @type {TreeContext} */ context) {
+  const { session, writes } = context;
   const target = targetField(`${path}-copy`);
-  let found = null;
   const prepare = async (progress) => {
-    found ??= copyable(await count(session, path, progress));
-    const { nodes, ephemerals } = found;
+    const found = copyable(await count(session, path, progress));
     const to = target.path;
-    await runBulk(session, { do: "copy", path, to }, progress);
-    const act = (move) => async (running) => {
-      try {
-        await runBulk(session, { do: move ? "move" : "copy", path, to, go: true }, running);
-      } finally {
-        for (const each of [to, path]) tell.changed(parentOf(each));
-      }
-      go(to);
-      return `${znodes(nodes.length)} ${move ? "moved" : "copied"} to ${visible(to)}.`;
+    const offer = async (verb, participle, look) => {
+      const request = { do: verb.toLowerCase(), path, to };
+      const plan = await planBulk(session, request, progress);
+      // A finished copy cannot be planned again, because its target exists, or its source is gone.
+      const isDone = () => queryBulk(session, request).then(() => false, (error) => {
+        if (error.code === NODE_EXISTS || (error.code === NO_NODE && verb === "Move")) return true;
+        throw error;
+      });
+      const size = znodes(plan.counts.create ?? found.nodes.length);
+      const run = async (running) => {
+        await refreshing(plan.apply(running, isDone), [to, path], context);
+        go(to);
+        return `${size} ${participle} to ${visible(to)}`;
+      };
+      return { label: `${verb} ${size}`, look, subject: `the ${request.do} of ${visible(path)}`, run };
     };
-    const acts = [[`Copy ${znodes(nodes.length)}`, act(false)]];
-    if (!to.startsWith(`${path}/`)) acts.push([`Move ${znodes(nodes.length)}`, act(true), ""]);
-    const stay = ephemerals.length ? " A move leaves them, and the znodes above them, where they are." : "";
-    return { said: inWords(found) + stay, paths: ephemerals, acts };
+    const actions = [await offer("Copy", "copied", "main")];
+    let remark = found.ephemerals.length ? " A move leaves them, and the znodes above them, where they are." : "";
+    try {
+      actions.push(await offer("Move", "moved", ""));
+    } catch (error) {
+      remark = ` It cannot be moved: ${error.message}.`;
+    }
+    return { said: inWords(found) + remark, lines: found.ephemerals.map(visible), actions };
   };
-  openPlan({ title: `Copy or move ${visible(path)}`, fields: [target.root], prepare, toast: tell.toast });
+  openPlan({ title: `Copy or move ${visible(path)}`, fields: [target.root], prepare }, writes);
 }
 
-function askExport(session, path, { toast }) {
+function askExport(path, /** @type {TreeContext} */ { session, writes, toast }) {
   const name = `${nameOf(path).replace("/", "root")}.znodes.json`;
-  const act = async (running) => {
-    const { znodes: exported, texts } = await runBulk(session, { do: "export", path }, running);
+  const run = async (running) => {
+    const { znodes: exported, texts } = await queryBulk(session, { do: "export", path }, running);
     download(name, texts, "application/json");
-    return `${znodes(exported)} exported to ${visible(name)}.`;
+    toast(`${znodes(exported)} exported to ${visible(name)}.`);
   };
   const prepare = async (progress) => {
     const found = copyable(await count(session, path, progress));
-    return { said: inWords(found), paths: found.ephemerals, acts: [[`Export ${znodes(found.nodes.length)}`, act]] };
+    return { said: inWords(found), lines: found.ephemerals.map(visible), actions: [{ label: `Export ${znodes(found.nodes.length)}`, run }] };
   };
-  openPlan({ title: `Export ${visible(path)}`, prepare, toast });
+  openPlan({ title: `Export ${visible(path)}`, prepare }, writes);
 }
 
-/** Ask for confirmation, then set this ACL on a znode and all its descendants. */
-export function askAcl(session, path, acl, digest, tell) {
+/** Ask for confirmation, then set the ACL that `readEntries` gives on the znode of `base` and all its descendants. */
+export function askAcl({ path, czxid }, readEntries, onSaved, /** @type {TreeContext} */ context) {
+  const { session, writes, digest } = context;
   const prepare = async (progress) => {
-    const found = await count(session, path, progress);
-    const isSafe = await letsChange(acl, session, digest);
-    const act = async (running) => {
-      await runBulk(session, { do: "acl", path, acl, go: true }, running);
-      tell.changed(path);
-      return `${znodes(found.length)} have the new ACL.`;
+    const acl = await readEntries();
+    const plan = await planBulk(session, { do: "acl", path, acl }, progress);
+    requireSameZnode(czxid, (await readAcl(session, path)).czxid);
+    if (plan.failed) return { said: `The ACLs of ${znodes(plan.failed)} cannot be changed:`, lines: reasonsOf(plan), total: plan.failed, actions: [] };
+    if (!plan.steps) return { said: "All of them have this ACL already.", actions: [] };
+    const isSafe = await letsChange(acl, session.login, digest);
+    const run = async (running) => {
+      await refreshing(plan.apply(running), [path], context);
+      onSaved();
+      return `${znodes(plan.changed)} ${plan.changed === 1 ? "has" : "have"} the new ACL`;
     };
-    const warning = isSafe ? "" : " You may lock yourself out: no entry grants the admin permission to everyone or to one of your logins, so you may be unable to change these ACLs again.";
-    return { said: `This replaces the ACLs of ${znodes(found.length)}.${warning}`, acts: [[`${isSafe ? "Save" : "Save anyway"} for ${znodes(found.length)}`, act, isSafe ? "main" : "danger"]] };
+    const label = `${isSafe ? "Save" : "Save anyway"} for ${znodes(plan.changed)}`;
+    return {
+      said: `This replaces the ACLs of ${znodes(plan.changed)}.${isSafe ? "" : ` ${LOCKED_OUT}`}`,
+      actions: [{ label, look: isSafe ? "main" : "danger", subject: `the ACLs of ${visible(path)} and its descendants`, run }],
+    };
   };
-  openPlan({ title: `The same ACL for ${visible(path)} and all below it`, prepare, toast: tell.toast });
+  openPlan({ title: `The same ACL for ${visible(path)} and all below it`, prepare }, writes);
 }
 
-async function askImport(session, path, file, tell) {
+/** The znodes that a plan must skip, each with its reason. */
+export const reasonsOf = ({ reasons }) => reasons.map(([path, reason]) => `${visible(path)}: ${reason}`);
+
+async function askImport(path, file, /** @type {TreeContext} */ context) {
+  const { session, writes } = context;
   const title = `Import ${visible(file.name)}`;
-  let [upload, first] = [];
+  let upload, first;
   try {
     if (file.size > FILE_BYTES_MAX) throw new Error(`The file is larger than ${FILE_BYTES_MAX / 1e6} MB; use trioquorum import`);
     upload = new Uint8Array(await file.arrayBuffer());
-    first = await runBulk(session, { do: "place", path }, { upload });
+    first = await queryBulk(session, { do: "place", path }, { upload });
   } catch (error) {
-    return openPlan({ title, prepare: () => Promise.reject(error), toast: tell.toast });
+    return openPlan({ title, prepare: () => Promise.reject(error) }, writes);
   }
   const target = targetField(first.to);
   const overwrite = el("input", { type: "checkbox" });
-  const prepare = async (progress) => {
-    const request = { do: "import", path: target.path, overwrite: overwrite.checked };
-    const { steps, changed, counts, failed, reasons } = await runBulk(session, request, { ...progress, upload });
-    const act = async (running) => {
-      try {
-        await runBulk(session, { ...request, partial: failed > 0, go: true }, { ...running, upload });
-      } finally {
-        for (const each of [parentOf(request.path), request.path]) tell.changed(each);
-      }
-      go(request.path);
-      return `${znodes(changed)} imported to ${visible(request.path)}${failed ? `, ${failed.toLocaleString("en")} skipped` : ""}.`;
+  const question = keepOrReplace("in the file");
+  const preview = async (progress) => {
+    const to = target.path;
+    const plan = await planBulk(session, { do: "import", path: to, overwrite: overwrite.checked, acls: question.choice }, { ...progress, upload });
+    const { steps, changed, counts, failed } = plan;
+    const run = async (running) => {
+      await refreshing(plan.apply(running), [to], context);
+      go(to);
+      return `${znodes(changed)} imported to ${visible(to)}${failed ? `, ${failed.toLocaleString("en")} skipped` : ""}`;
     };
     const replaced = changed - (counts.create ?? 0);
     const said = [`${znodes(first.znodes)} in the file.`, replaced ? `${znodes(replaced)} will be overwritten.` : "",
       failed ? `${znodes(failed)} will be skipped:` : "", steps || failed ? "" : "Nothing would change."];
     const label = `${changed ? `Import ${znodes(changed)}` : "Finish the import"}${failed ? `, skip ${failed.toLocaleString("en")}` : ""}`;
-    return { said: said.filter(Boolean).join(" "), paths: reasons.map(([each, reason]) => `${each}: ${reason}`), total: failed,
-      acts: steps ? [[label, act, replaced ? "danger" : "main"]] : [] };
+    const actions = steps ? [{ label, look: replaced ? "danger" : "main", subject: `the import of ${visible(file.name)}`, run }] : [];
+    return { said: said.filter(Boolean).join(" "), lines: reasonsOf(plan), total: failed, actions };
   };
-  openPlan({ title, fields: [target.root, el("label", {}, overwrite, "Overwrite what exists")], prepare, toast: tell.toast });
+  const fields = [target.root, el("label", {}, overwrite, "Overwrite what exists"), question.root];
+  openPlan({ title, fields, prepare: (progress) => preview(progress).catch((error) => question.askIfNeeded(error)) }, writes);
 }

@@ -2,6 +2,8 @@
 import { button, el } from "./dom.js";
 
 export class TabList {
+  /** The name of the selected tab. */
+  selected = "";
   #tabs;
   #changed;
 
@@ -31,6 +33,7 @@ export class TabList {
   }
 
   select(name) {
+    this.selected = name;
     for (const tab of this.#tabs) {
       const on = tab.name === name;
       tab.panel.hidden = !on;

@@ -11,7 +11,7 @@ const LEAD =
 
 /** The view. */
 export function mount(root, { model, feeds, book }) {
-  styled("/views/tasks.css");
+  styled("views/tasks.css");
   const words = el("input", { type: "search", placeholder: "find a task", "aria-label": "Find a task by its name" });
   const trees = el("div", { class: "task-trees" });
   root.append(el("div", { class: "row" }, el("p", { class: "dim lead" }, LEAD), words), trees);

@@ -8,8 +8,6 @@ const JSON_SHOWN = 8 << 10; // letters
 const JSON_AT_ONCE = 64 << 10; // bytes; longer values are read as JSON when they are shown, not at every key
 
 export class ValueEditor {
-  /** Whether there are unsaved changes. */
-  dirty = false;
   #bytes = new Uint8Array();
   #from = 0;
   #to = 0;
@@ -26,7 +24,6 @@ export class ValueEditor {
   constructor(changed) {
     const edited = (take) => () => {
       take();
-      this.dirty = true;
       changed();
     };
     this.#text.addEventListener("input", edited(() => this.#typed(this.#lines(this.#text.value), this.#text)));
@@ -43,14 +40,7 @@ export class ValueEditor {
   show(bytes) {
     this.#bytes = bytes;
     this.#end = lineEnd(bytes);
-    this.dirty = false;
     this.#part(0);
-  }
-
-  /** Replace the data, and mark it as unsaved. */
-  put(bytes) {
-    this.show(bytes);
-    this.dirty = true;
   }
 
   /** The whole current value; null while the hexadecimal input is invalid. */

@@ -1,0 +1,165 @@
+"""Seeded mixes of a user's writes with faults and another client's writes.
+
+After each step, every znode must be as the page has reported: a write that it calls saved was applied once, any other
+was not applied, and nothing else has changed. A write that the other client has made obsolete must not be saved.
+"""
+
+import random
+from itertools import count, product
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.browser.editing import User, other_client
+from tests.browser.kit import expect_write
+from trioquorum.wire.records import Acl, Perm
+
+pytestmark = [pytest.mark.realtime, pytest.mark.long]
+
+ACTIONS = ("value", "acl", "create", "delete")
+RIVALS = ("none", "before", "recreates", "during")
+"""The other client changes the same thing between the page's read and its write, or while the write is trapped."""
+
+FAULTS = list(product(("request", "reply"), ("release", "cut", "kill")))
+"""What is held back, and whether it then arrives, is lost with its connection, or is lost with its server."""
+
+OPEN = Acl(Perm.ALL, "world", "anyone")
+IS_TRAPPED_OR_OVER = "(n) => wire.isSprung || document.querySelectorAll('.writes li:not([data-state=pending])')[n - 1]"
+STEPS = 8
+SEEDS = [seed if seed < 2 else pytest.param(seed, marks=pytest.mark.nightly) for seed in range(40)]
+
+
+class Mix:
+    """``expected`` maps each path to its value, its ACL and their versions, according to the reports so far."""
+
+    def __init__(self, user, client, seed):
+        self.user, self.client, self.rng = user, client, random.Random(seed)
+        self.top, self.numbers, self.expected = f"/mix{seed}", count(1), {}
+        self.create(self.top)
+
+    def read_tree(self, path):
+        (data, stat), (acl, _) = self.client.get(path), self.client.get_acl(path)
+        found = {path: {"value": (data or b"", stat.version), "acl": (acl, stat.aversion)}}
+        for name in self.client.get_children(path):
+            found |= self.read_tree(f"{path}/{name}")
+        return found
+
+    def create(self, path):
+        data = b"theirs %d" % next(self.numbers)
+        self.client.create(path, data)
+        self.note_created(path, data)
+
+    def note_created(self, path, data):
+        self.expected[path] = {"value": (data, 0), "acl": ([OPEN], 0)}
+
+    def note_set(self, path, part, content):
+        self.expected[path][part] = (content, self.expected[path][part][1] + 1)
+
+    def note_deleted(self, path):
+        self.expected = {each: node for each, node in self.expected.items() if not f"{each}/".startswith(f"{path}/")}
+
+    def interfere(self, action, path, child):
+        """Make the other client's change that conflicts with ``action``. Return a function that notes it."""
+        number = next(self.numbers)
+        data, acl = b"theirs %d" % number, [OPEN, Acl(Perm.READ, "ip", f"10.0.0.{number}")]
+        if action == "acl":
+            self.client.set_acl(path, acl)
+            return lambda: self.note_set(path, "acl", acl)
+        if action == "value" or (action == "create" and self.client.exists(child)):
+            target = path if action == "value" else child
+            self.client.set(target, data)
+            return lambda: self.note_set(target, "value", data)
+        target = child if self.client.exists(path) else path
+        self.client.create(target, data)
+        return lambda: self.note_created(target, data)
+
+    def prepare(self, action, path, child):
+        """Type the user's change. Return the button that submits it, and a function that notes it."""
+        user, number = self.user, next(self.numbers)
+        text = f"mine\n{number}"
+        user.go(path)
+        user.page.click("#znode-data")
+        expect(user.value).to_have_value(self.expected[path]["value"][0].decode())
+        if action == "value":
+            user.value.fill(text)
+            return user.button("Save value"), lambda: self.note_set(path, "value", text.encode())
+        if action == "create":
+            user.page.fill(".child-name", child.rpartition("/")[2])
+            user.page.fill(".child-data", text)
+            return user.button("Create"), lambda: self.note_created(child, text.encode())
+        if action == "delete":
+            user.button("Delete…").click()
+            expect(user.page.locator("dialog .danger")).to_be_visible()
+            return user.page.locator("dialog .danger"), lambda: self.note_deleted(path)
+        user.page.click("#znode-acl")
+        acl = self.expected[path]["acl"][0]
+        expect(user.page.locator(".acl tbody tr")).to_have_count(len(acl))
+        user.page.get_by_label("Add an entry").click()
+        user.page.get_by_label("Scheme").last.select_option("ip")
+        user.page.locator(".acl-id").last.fill(f"10.1.0.{number}")
+        acl = [*acl, Acl(Perm.READ, "ip", f"10.1.0.{number}")]
+        return user.button("Save ACL"), lambda: self.note_set(path, "acl", acl)
+
+    def step(self, number, action, rival, fault):
+        user, (held, end) = self.user, fault
+        # Each step has its own znode, because a failed write leaves a draft. All have version 0 at first.
+        path, neighbour = f"{self.top}/{number}", f"{self.top}/{number}-other"
+        child = f"{path}/child"
+        for each in (path, neighbour):
+            self.create(each)
+        submit, note_mine = self.prepare(action, path, child)
+        if rival == "before":
+            self.interfere(action, path, child)()
+        elif rival == "recreates":
+            self.client.delete(path)
+            self.create(path)
+        is_obsolete = rival == "before" or (rival == "recreates" and action != "create")
+        peer = user.session_peer()
+        user.trap(held)
+        submit.click(click_count=1 if action == "delete" else self.rng.choice((1, 2)))
+        user.page.wait_for_function(IS_TRAPPED_OR_OVER, arg=number)
+        is_trapped, note_theirs = user.page.evaluate("wire.isSprung"), None
+        if is_trapped and rival == "during":
+            self.client.sync("/")
+            note_theirs = self.interfere(action, path, child)
+            is_obsolete = held == "request"
+        if action != "delete":  # The user turns to another znode, and tries to save there.
+            user.go(neighbour)
+            user.page.click("#znode-data")
+            user.page.keyboard.press("Control+s")
+        if is_trapped:
+            user.order(peer, "kill") if end == "kill" else user.page.evaluate(f"wire.{end}()")
+        outcome = user.outcome(number)
+        if is_trapped and end == "kill":
+            user.restart(peer)
+        user.page.evaluate("wire.trap = null; document.querySelector('dialog')?.close()")
+
+        should_save = not is_obsolete and (held == "reply" or end == "release" or not is_trapped)
+        # A deletion whose plan has changed cannot tell whether it had begun.
+        allowed = ["saved"] if should_save else ["not-saved", *["partial"] * (action == "delete" and rival != "none")]
+        if (action, rival) == ("delete", "recreates") and end != "release":  # The confirmed znode is gone in any case.
+            expect_write(user.page, "another client has created one with the same path")
+            outcome = "not-saved"
+        assert outcome in allowed, user.writes.first.inner_text()
+        for note in filter(None, (outcome == "saved" and note_mine, note_theirs)):
+            note()
+        self.client.sync("/")
+        assert self.read_tree(self.top) == self.expected
+        if outcome != "saved" and action == "value":
+            user.go(path)
+            assert user.value.input_value().startswith("mine\n"), "the typed work is lost"
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_znode_is_as_the_page_reports(blank, running, seed):
+    with other_client(running) as client:
+        mix = Mix(User(blank, running), client, seed)
+        # Two consecutive seeds cover every pair of an action and a rival.
+        pairs = list(product(ACTIONS, RIVALS))
+        random.Random(seed // 2).shuffle(pairs)
+        for number, (action, rival) in enumerate(pairs[seed % 2 * STEPS :][:STEPS], 1):
+            fault = mix.rng.choice(FAULTS)
+            print(f"step {number}: {action=}, {rival=}, {fault=}")
+            mix.step(number, action, rival, fault)
+    assert [each for each in blank.problems if each.startswith("error")] == []

@@ -1,0 +1,51 @@
+// The form that creates a child of one znode.
+import { BAD_ARGUMENTS } from "../net/session.js";
+import { createChild } from "../net/writes.js";
+import { encoded } from "../model/bytes.js";
+import { joined, visible } from "../model/paths.js";
+import { OPEN_ACL, OWN_ACL } from "./acl.js";
+import { el } from "./dom.js";
+import { FINDING_OUT } from "./write_log.js";
+
+const KINDS = ["persistent", "ephemeral", "sequential", "ephemeral, sequential"]; // by the flags of a create request
+
+export class CreationForm {
+  #name = el("input", { placeholder: "name", "aria-label": "Name of the child", size: 14, class: "child-name", required: true });
+  #data = el("textarea", { placeholder: "data", "aria-label": "Data of the child", rows: 1, spellcheck: "false", class: "child-data" });
+  #kind = el("select", { "aria-label": "Kind of the child" }, KINDS.map((text, flags) => el("option", { value: flags }, text)));
+  #own = el("input", { type: "checkbox" });
+  #submit = el("button", {}, "Create");
+  #form = el("form", { class: "row" }, this.#name, this.#data, this.#kind, el("label", {}, this.#own, " mine only"), this.#submit);
+  root = el("details", { class: "creation", open: true }, el("summary", {}, "New child"), this.#form);
+
+  /** @param {import("./tree_browser.js").TreeContext} context */
+  constructor(parent, context) {
+    this.#form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      if (!this.#submit.disabled) this.#create(parent, context);
+    });
+  }
+
+  get hasUnsaved() {
+    return this.#name.value !== "" || this.#data.value !== "";
+  }
+
+  async #create(parent, { session, writes, follower, changed }) {
+    const [name, text] = [this.#name.value, this.#data.value];
+    const child = { name, bytes: encoded(text), flags: Number(this.#kind.value), acl: this.#own.checked ? OWN_ACL : OPEN_ACL };
+    const invalid = (reason) => new Error(`"${visible(name)}" is not a valid name: ${reason}`);
+    this.#submit.disabled = true;
+    const failure = await writes.record(`the new znode ${visible(joined(parent, name))}`, async (say) => {
+      if (name.includes("/")) throw invalid('it contains a "/". Create one znode at a time');
+      const sent_ms = Date.now();
+      const { path, zxid } = await createChild(session, parent, child, () => say(FINDING_OUT)).catch((error) => {
+        throw error.code === BAD_ARGUMENTS ? invalid('ZooKeeper refuses ".", "..", control characters and emoji') : error;
+      });
+      if (zxid) follower.follow(visible(path), zxid, sent_ms, Date.now(), visible(parent));
+      if (path !== joined(parent, name)) return `Its path is ${visible(path)}`;
+    });
+    this.#submit.disabled = false;
+    if (!failure && this.#name.value === name && this.#data.value === text) this.#form.reset();
+    changed(parent);
+  }
+}

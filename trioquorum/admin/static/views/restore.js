@@ -1,0 +1,84 @@
+// The dialogs that restore a past value, or a past subtree with the planner of `trioquorum undo`.
+import { planBulk } from "../net/bulk.js";
+import { encoded } from "../model/bytes.js";
+import { visible } from "../model/paths.js";
+import { zxidText } from "../model/state.js";
+import { count, dateText } from "../model/words.js";
+import { AclQuestion, openPlan, znodes } from "./plan.js";
+import { keepOrReplace, reasonsOf, refreshing } from "./subtree.js";
+
+const STEPS = { create: "create", set: "set the value of", acl: "set the ACL of", delete: "delete" };
+
+/** @typedef {import("./tree_browser.js").TreeContext} TreeContext */
+
+const aclText = ({ acl }) => visible(acl?.join(", ") ?? "unknown");
+
+/** Ask for confirmation, then write the value that `change` has set. `newest` is the last change of that znode. */
+export function askVersion(change, newest, /** @type {TreeContext} */ context) {
+  const { session, writes, ask } = context;
+  const { path } = change;
+  const readAt = async (at) => {
+    const [node] = (await ask({ want: "tree", path, at, depth: 0 })).found;
+    if (!node) throw new Error("you may not read this znode as it was then, or as it was last");
+    return node;
+  };
+  const question = new AclQuestion({ last: "Give it the ACL that it had last", then: "Give it the ACL that it had with this value" });
+  const prepare = async (progress) => {
+    const then = await readAt(change.zxid);
+    const last = await readAt(newest.change === "deleted" ? zxidText(BigInt(newest.zxid) - 1n) : newest.zxid);
+    const { acl, acl_masked } = question.choice === "then" ? then : last;
+    // A deleted znode continues with the sequence number that it had last.
+    const upload = encoded(JSON.stringify({ ...then, acl, acl_masked, cversion: last.cversion, children: last.children }));
+    const plan = await planBulk(session, { do: "restore", path }, { ...progress, upload });
+    const creates = Boolean(plan.counts.create);
+    const hadOtherAcl = aclText(then) !== aclText(last);
+    if (creates && hadOtherAcl && !question.choice) return question.ask(`Its ACL was ${aclText(then)} with this value, and ${aclText(last)} at last`);
+    if (plan.failed) return { said: "It cannot be restored:", lines: reasonsOf(plan), actions: [] };
+    if (!plan.steps) return { said: "The znode has this value already.", actions: [] };
+    const run = async (running) => {
+      await refreshing(plan.apply(running), [path], context);
+      return creates ? "It was created again, without any children that it had" : "Its previous value remains in its history";
+    };
+    const difference = hadOtherAcl ? `, although this value had the ACL ${aclText(then)}` : "";
+    return {
+      said: creates ? `This creates the znode again, without children, and with the ACL ${aclText({ acl })}.`
+        : `This replaces the current value. The ACL stays ${aclText(last)}${difference}.`,
+      actions: [{ label: creates ? "Create it again" : "Replace the value", subject: `an earlier value of ${visible(path)}`, run }],
+    };
+  };
+  const title = `Put back the value of ${visible(path)} from ${dateText(change.time_ms)}?`;
+  openPlan({ title, fields: [question.root], prepare }, writes);
+}
+
+/** Show the plan that returns the subtree at `path` to the zxid that `findMoment` gives, and apply it if confirmed. */
+export function askUndo(path, findMoment, /** @type {TreeContext} */ context) {
+  const { session, writes } = context;
+  const question = keepOrReplace("of that time");
+  const preview = async (progress) => {
+    const at = await findMoment();
+    const plan = await planBulk(session, { do: "undo", path, at, acls: question.choice }, progress);
+    const { steps, changed, counts, failed, examples, notes, time_ms } = plan;
+    const moment = time_ms ? `${at}, ${dateText(time_ms)}` : at;
+    const totals = Object.keys(STEPS).filter((kind) => counts[kind]).map((kind) => `${STEPS[kind]} ${znodes(counts[kind])}`);
+    const said = [
+      steps ? `Restoring it to ${moment} will ${totals.join(", ") || "advance its sequence counters"}.` : `Nothing would change by restoring it to ${moment}.`,
+      ...notes.map((note) => `Note: ${note}.`),
+      plan.left > failed ? `Ephemerals belong to sessions, so it leaves out ${count(plan.left - failed, "ephemeral znode")}.` : "",
+      failed ? `It must skip ${znodes(failed)}:` : "",
+    ];
+    const run = async (running) => {
+      await refreshing(plan.apply(running), [path], context);
+      return `It is as it was at ${moment}${plan.left ? `, except for ${count(plan.left, "skipped znode")}` : ""}`;
+    };
+    const label = `Restore ${znodes(changed)}${failed ? `, skip ${failed.toLocaleString("en")}` : ""}`;
+    const look = changed > (counts.create ?? 0) ? "danger" : "main";
+    return {
+      said: said.filter(Boolean).join(" "),
+      lines: failed ? reasonsOf(plan) : examples.map(([kind, each]) => `${STEPS[kind]} ${visible(each)}`),
+      total: failed || Object.keys(STEPS).reduce((sum, kind) => sum + (counts[kind] ?? 0), 0),
+      actions: steps ? [{ label, look, subject: `an earlier state of ${visible(path)}`, run }] : [],
+    };
+  };
+  const prepare = (progress) => preview(progress).catch((error) => question.askIfNeeded(error));
+  openPlan({ title: `Restore ${visible(path)} and all below it?`, fields: [question.root], prepare }, writes);
+}
