@@ -34,7 +34,7 @@ VARIED = {"overwrite"}
 """The flags that make a command write: those that are always set, and those that are tried both ways."""
 
 KNOWN_BULK = {"acl", "delete", "undo", "import"} | {
-    f"page {each}" for each in ("import", "restore", "copy", "move", "acl", "delete")
+    f"page {each}" for each in ("import", "restore", "undo", "copy", "move", "acl", "delete")
 }
 """Cases that must take several transactions, so that a change of the scene cannot silently stop testing them."""
 
@@ -80,12 +80,14 @@ class Action:
     def __init__(self, name):
         self.name = f"page {name}"
         self.do = name
-        self.start = "deleted" if name in ("import", "restore") else "open"
+        self.start = {"import": "deleted", "restore": "deleted", "undo": "replaced"}.get(name, "open")
 
     def run(self, scene, tree):
         request = {"do": self.do, "path": tree.path, "to": f"{tree.top}/new", "go": True}
         request["acl"] = [{"perms": each.perms, "scheme": each.scheme, "id": each.id} for each in PRIVATE]
         upload = tree.export
+        if self.do == "undo":
+            request |= {"at": hex(tree.zxid), "acls": "replace", "logins": ["root:secret"]}
         if self.do == "restore":
             past = ("tree", tree.path, "--at", hex(tree.zxid), "--depth", 0, "--json", "--data-dir", scene.directory)
             result = scene.run(*past)

@@ -1,7 +1,7 @@
 """Parses an ACL that a person has typed, and refuses entries that no login can match.
 
 The servers accept almost any id, and an ACL with a wrong one locks everybody out. Stored ids are not checked here:
-``import`` and ``undo`` must restore them unchanged. The web page has the same rules in ``model/acl_syntax.js``.
+``import`` and ``undo`` must restore them unchanged. The web page uses this parser too (``admin/acl_rows.py``).
 """
 
 import re
