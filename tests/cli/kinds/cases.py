@@ -321,7 +321,7 @@ def take_backup(site, folder):
     """Take a backup. If the connect string is not enough, the command must say why, and the file must be."""
     if "peer_sasl" in site.kind.peer_protection:
         stolen = site.run("backup", folder, patience=1)
-        assert (stolen.exit_code != 0, "peers.toml" in stolen.output) == (True, True), stolen.output
+        assert (stolen.exit_code != 0, "configuration file" in stolen.output) == (True, True), stolen.output
         site.expect("backup", folder, says="holds the tree", ensemble=site.config_file(pick_server(site)))
     elif site.kind.is_standalone or not site.kind.has_plain_port:
         site.expect("backup", folder, code=2, says="standalone server is" if site.kind.is_standalone else "TLS")
