@@ -215,7 +215,8 @@ async def test_addresses_are_refreshed_while_the_client_is_connected(server, dns
 
 async def test_embedded_client_resolves_the_other_members_in_advance(dns, tmp_path):
     members = [f"{name}.test:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
-    first, second = (trioquorum.cluster(members[at], members, tmp_path / str(at), secret="s" * 32) for at in (0, 1))
+    options = {"secret": "s" * 32, "found_with_all": False}
+    first, second = (trioquorum.cluster(members[at], members, tmp_path / str(at), **options) for at in (0, 1))
     async with first, second:
         await wait_until(lambda: dns.answered["a.test"] and dns.answered["b.test"])
 

@@ -351,6 +351,7 @@ def test_admin_port_is_opt_in_and_on_loopback(load: Load, text: str) -> None:
 
 
 SAMPLES = {
+    "founding_wait_ms": 0,
     "keep_connections": False,
     "four_letter_words": ["ruok"],
     "super_digest": "super:hash",

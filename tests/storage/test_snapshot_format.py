@@ -15,7 +15,7 @@ from trioquorum.events import SnapshotSkipped, SnapshotTaken
 from trioquorum.storage.log_format import HEADER as LOG_HEADER, encode_records
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.storage.snapshot_files import load_newest, receive, write_snapshot
-from trioquorum.storage.snapshot_format import HEADER, SnapshotParser, body_chunks, snapshot_chunks
+from trioquorum.storage.snapshot_format import HEADER, SnapshotParser, body_chunks, snapshot_chunks, with_checksum
 from trioquorum.tree import node as children, table
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
@@ -67,6 +67,17 @@ def test_empty_tree_snapshot_matches_zookeeper_3_8() -> None:
 def test_parsing_is_independent_of_chunk_size(chunk: int) -> None:
     data = image(PLAIN)["snapshot.25"]
     assert content(parsed(data, chunk)) == content(parsed(data))
+
+
+@pytest.mark.parametrize("chunk", [1, 7, 1000])
+def test_checksum_of_a_transfer_reveals_every_changed_byte(chunk: int) -> None:
+    tree = DataTree()
+    apply_txn(tree, decode_txn(create(1, "/node", b"value")))
+    body = b"".join(with_checksum(body_chunks(tree, 100)))
+    assert content(parsed(body, chunk, body=True)) == content(tree) | {"last_zxid": 0}
+    for at in range(0, len(body), 1 if chunk == 1000 else 23):
+        with pytest.raises(CorruptSnapshot):
+            parsed(body[:at] + bytes([body[at] ^ 1]) + body[at + 1 :], chunk, body=True)
 
 
 @pytest.mark.slow

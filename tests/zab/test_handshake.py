@@ -251,15 +251,15 @@ def test_leader_eligibility_with_empty_disks_or_changed_members(
 
 
 @pytest.mark.parametrize("known", [(1, 0), (1, 1 << 32), (3, 2 << 32)])
-def test_founder_counts_an_empty_voter_only_if_it_has_promised_the_founders_epoch(known: tuple[int, int]) -> None:
-    """The first start was interrupted before that voter wrote its currentEpoch. A lost disk forgets the promise."""
+def test_founder_never_counts_an_empty_voter(known: tuple[int, int]) -> None:
+    """A voter that has kept only its promise looks like one whose first start was interrupted."""
     for untouched, promised in itertools.product((True, False), range(5)):
         agreement = EpochAgreement(2, THREE, 3, written_under=(THREE,))
         agreement.set_leader_summary(*known, untouched=untouched)
         agreement.propose_epoch(2, 3)
         agreement.propose_epoch(1, promised)
         agreement.ack_epoch(2, *known)
-        assert agreement.ack_epoch(1, *EMPTY) == (untouched and promised == known[0])
+        assert not agreement.ack_epoch(1, *EMPTY)
 
 
 @pytest.mark.parametrize("has_waited", [False, True])

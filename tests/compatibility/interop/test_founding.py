@@ -17,7 +17,6 @@ pytestmark = [
 def test_zookeeper_server_ends_the_wait_as_the_last_empty_voter_and_as_the_survivor(tmp_path, java):
     kinds = {i: "java" if i == java else "ours" for i in (1, 2, 3)}
     ours = [i for i in kinds if i != java]
-    settings = {i: ["trioquorum.founding_wait_ms=-1"] for i in ours}
 
     def start_zookeeper_last():
         ensemble.start(*ours)
@@ -25,7 +24,7 @@ def test_zookeeper_server_ends_the_wait_as_the_last_empty_voter_and_as_the_survi
         assert not any(map(ensemble.mode, ours))
         ensemble.start(java).wait_serving()
 
-    with MixedEnsemble(tmp_path, kinds, own_lines=settings) as ensemble:
+    with MixedEnsemble(tmp_path, kinds) as ensemble:
         start_zookeeper_last()
         client = ensemble.client(java)
         client.create("/kept")
