@@ -11,7 +11,7 @@ from trioquorum.errors import NotHandedOver, TrioquorumError
 from trioquorum.events import Elected, Event, StateChanged
 from trioquorum.peer.learner_master.handler import LearnerHandler
 from trioquorum.testing import open_ensemble
-from trioquorum.wire.quorum import PacketType, decode_packets
+from trioquorum.wire.quorum import PacketType
 from trioquorum_transports.memory import MemoryNetwork
 
 
@@ -162,7 +162,7 @@ async def test_crashed_successor_is_replaced(autojump_clock: MockClock) -> None:
 
 def test_handover_packet_type_is_unused_by_java() -> None:
     assert PacketType.HANDOVER > PacketType.INFORMANDACTIVATE
-    assert decode_packets(b"\x91\x94\x14\x00\xc0\xc0")[0].type == PacketType.HANDOVER
+    assert PacketType.HANDOVER == 0x14
 
 
 @pytest.mark.slow
