@@ -1,8 +1,12 @@
 """Bugs in elections and in the history transfer before them (quorum-protocol §5)."""
 
-from tests.bugs.checkers import DirectedPlan, ModelChecker, Simulator
+from tests.bugs.checkers import DirectedPlan, FailingTest, ModelChecker, Simulator
 from tests.bugs.planting import Bug, edit, prepend
+from tests.protocol.ensembles.test_blocked_ports import (
+    test_outdated_servers_do_not_win_in_turn_while_the_current_ones_withdraw as outdated_winners,
+)
 from tests.simulator.directed_plans import LINK_FAULT_PLANS, directed_plan
+from tests.simulator.test_saved_failures import PLANS
 from trioquorum.simulator.distant_recovery import RULE as DISTANT_VOTER_IS_FOUND
 from trioquorum.simulator.faults.links import RULE as WRITES_CONTINUE
 
@@ -12,6 +16,7 @@ MAY_FETCH = "zab.history_transfer:may_fetch"
 CHECK_TRANSFER = "zab.history_transfer:HistoryTransfer._check"
 
 UP_TO_DATE = "the leader is as up to date as its voters"
+QUORUM_WRITES = "writes continue while a server reaches a quorum"
 NO_LEADER = "no leader is elected"
 
 vote_with_what_is_applied = Bug(  # trap 12, ZOOKEEPER-2845: the log may be ahead of the tree.
@@ -75,6 +80,18 @@ failed_winner_does_not_withdraw = Bug(
 winner_that_waited_for_data_withdraws = Bug(
     prepend("zab.retry_policy:RetryPolicy.record", "outcome = msgspec.structs.replace(outcome, met_obstacle=False)"),
     ModelChecker("lost-disk-late-zookeeper", "without an acknowledged write"),
+)
+
+withdrawal_outlasts_an_outdated_winner = Bug(
+    prepend("zab.retry_policy:RetryPolicy.record", "outcome.reached_outdated_leader = False"),
+    FailingTest("<= 1", outdated_winners, layout=(3, (3,), 1), fault="drop"),
+    DirectedPlan(PLANS["outdated-servers-win-in-turn"], QUORUM_WRITES, marks=["nightly"]),
+)
+
+withdrawal_waits_for_a_candidate_that_cannot_win = Bug(
+    edit(f"{ELECTION}.others_may_elect", "if own <= (note.peer_epoch, note.zxid)", "if sid != self.my_id"),
+    edit(f"{ELECTION}.others_may_elect", "if it.zxid != UNTRUSTED_ZXID"),
+    DirectedPlan(PLANS["no-leader-soon-after-blocked-ports-are-repaired"], QUORUM_WRITES, marks=["nightly"]),
 )
 
 near_voters_never_wait_longer = Bug(

@@ -302,3 +302,26 @@ async def test_ordinary_failover_has_no_withdrawal_and_no_warning(ending, autoju
         await ensemble.start(3)
         await ensemble.wait_serving()
         assert warnings(ensemble) == events_of(ensemble, CandidacyWithdrawn) == []
+
+
+LAST_COPIES = list(product([(3, (3,), 1), (3, (1,), 3), (5, (4, 5), 3), (5, (1, 2), 3)], ["drop", "refuse"]))
+
+
+@pytest.mark.parametrize(("layout", "fault"), sample(LAST_COPIES, quick=2, long=8))
+async def test_outdated_servers_do_not_win_in_turn_while_the_current_ones_withdraw(autojump_clock, layout, fault):
+    peers, current, emptied = layout
+    async with open_led_by(current[0], peers=peers) as ensemble:
+        await ensemble.stop(*(ensemble.peers.keys() - {*current, emptied}))
+        await create(ensemble, "/b")
+        await ensemble.crash()
+        ensemble.peers[emptied].disk = MemoryDisk()
+        ensemble.safety.wiped(emptied)
+        ensemble.network.blocked, ensemble.network.fault = current, fault
+        await ensemble.start()
+        await ensemble.wait_until(lambda: all(events_of(ensemble, CandidacyWithdrawn, sid) for sid in current))
+        ensemble.network.blocked = []
+        earlier = len(events_of(ensemble, Elected))
+        assert await ensemble.wait_serving(within_s=25) in current
+        winners = [it.peer for it in events_of(ensemble, Elected)[earlier:] if it.peer == it.event.leader]
+        assert len([sid for sid in winners if sid not in current]) <= 1
+        await create(ensemble, "/b/c")

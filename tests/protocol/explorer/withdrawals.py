@@ -57,6 +57,11 @@ class WithdrawingVoter(Voter):
         self._record(RoleOutcome(began_at=0, transfer_unanswered=True))
         self.look()
 
+    def reach_leader(self):
+        """Record that the elected leader has proposed its epoch, but that this voter will not serve under it."""
+        vote = self.machine.current_vote
+        self._record(RoleOutcome(began_at=0, reached_outdated_leader=(vote.peer_epoch, vote.zxid) < self.history))
+
     def _record(self, outcome):
         self.policy.record(outcome, 1, len(self.machine.others))
         self.policy._backoff_s = 0.0  # Without a clock, states that differ only in their pause are the same.
@@ -142,6 +147,18 @@ class WithdrawalNetwork(Network):
         if me.machine.state is PeerState.LEADING and sid not in self.model.bounds.zookeeper:
             self.call(sid, "fail_term", self._waits_for_data(me))
         super().time_out(sid)
+
+    def call(self, sid, method, *arguments):
+        if method in ("time_out", "receive") and self._leaves_reachable_leader(self.peer(sid), *arguments):
+            super().call(sid, "reach_leader")
+        super().call(sid, method, *arguments)
+
+    def _leaves_reachable_leader(self, me, sender=None, note=None):
+        """Return whether a timeout, or the ``note`` of ``sender``, ends a follower's role under an unblocked leader."""
+        bounds, leader = self.model.bounds, me.machine.current_vote.leader
+        if me.machine.state is not PeerState.FOLLOWING or me.sid in bounds.zookeeper or leader in bounds.blocked:
+            return False
+        return note is None or (sender == leader and me.machine.is_later_election(note))
 
     def _waits_for_data(self, leader):
         """Return whether a quorum has connected to ``leader``, but cannot vouch for its history."""
