@@ -108,6 +108,7 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
         epochs=SimpleNamespace(accepted=1),
         history_guard=SimpleNamespace(epoch=1, position_for=lambda vote, has_oracle: (1, 0)),
         db=SimpleNamespace(joinable_zxid=0, last_zxid=0, log=None),
+        clock=None,
         events=None,
         options=SimpleNamespace(clock=trio.current_time),
         oracle=None,

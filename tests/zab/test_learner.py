@@ -10,6 +10,7 @@ from tests.zab.kit import zx
 from tests.zab.learner_stage import LearnerStage, make_learner, packet
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation
+from trioquorum.wire.clock import ClockReading, encode_clock
 from trioquorum.wire.quorum import PacketType, QuorumPacket
 from trioquorum.zab import learner_effects as effects
 from trioquorum.zab.learner import Learner
@@ -54,6 +55,8 @@ def test_phase_transitions_match_table(phase: Phase, kind: PacketType) -> None:
     machine.receive_batch([packet(text) for text in leads])
     assert machine.phase is phase
     fitting = packet(FITTING.get(kind, f"{kind.name}:2.0"))
+    if kind == PacketType.CLOCK:
+        fitting = encode_clock(ClockReading(0, 0, 0))
     following = TRANSITIONS.get((phase, kind))
     if following is None:
         with pytest.raises(PeerProtocolError, match=f"packet of type {int(kind)} while {phase.value}"):

@@ -80,6 +80,7 @@ def test_load_that_stalls_each_leader_for_seconds_replaces_only_the_first(turn_s
         async with open_ensemble(network, peers=3) as ensemble:
             for _ in range(4):
                 set_link_delay(network, leader := await ensemble.wait_serving(), LINK_S)
+                await trio.sleep(5 * LINK_S)  # The first exchange of clocks would interrupt the first silence.
                 await cpu.keep_busy(leader, turn_s, 30)
             await trio.sleep(10)
             assert handovers(ensemble) == []

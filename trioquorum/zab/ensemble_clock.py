@@ -1,0 +1,141 @@
+"""The time by which a leader stamps transactions and judges TTLs (quorum-protocol §7.5). Pure, given its two clocks.
+
+A lease ends early if that time jumps forwards, so neither the election of a server with a wrong wall clock nor a step
+of the leader's wall clock may move it. Each voter therefore keeps the ensemble's time as an *offset* from its own
+monotonic clock. A follower copies it from its leader, and a leader continues it.
+
+The time must still follow a correction of the clocks. So the leader returns to its wall clock when the other voters'
+wall clocks agree with it. A stopped voter has no say, unless the leader has disagreed since the start of its term. In
+that case the stopped voter may be the former leader, whose time is being continued.
+
+``peer/leader/clock_monitor.py`` drives the leader's side, and ``pipeline/learner_effects.py`` the follower's.
+
+Simpler rules fail. The median of the voters' clocks says nothing in a bare quorum of two. A time that never jumps would
+stay wrong for ever after a start with a wrong clock. A follower cannot just copy the time in a packet, because the
+packet may have waited through a pause, so ``ClockLink`` bounds its age.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Set as AbstractSet
+from typing import Final
+
+from trioquorum.wire.clock import UNKNOWN, ClockReading
+
+SKEW_MS: Final = 2000
+"""Clocks that differ by at most this agree. A reading whose round trip took longer is ignored."""
+
+
+class EnsembleClock:
+    """One peer's view of the ensemble's time."""
+
+    def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
+        self.wall_ms = wall_ms
+        self.on_step: Callable[[], None] | None = None
+        """Called when ``now_ms`` finds that the wall clock has stepped."""
+        self.offset: int | None = None
+        """The offset of the ensemble's time, or None if this peer has only its wall clock."""
+        self.dissenters: tuple[int, ...] = ()
+        """The voters that keep this leader from returning to its wall clock."""
+        self._monotonic_s = monotonic_s
+        self._wall_offset = 0  # at the last reading of the wall clock
+        self._has_agreed = False  # the wall clock has agreed with the ensemble's time during this term
+
+    def monotonic_ms(self) -> int:
+        """Return the time on the clock to which all offsets refer."""
+        return int(1000 * self._monotonic_s())
+
+    def now_ms(self) -> int:
+        """Return the ensemble's time. That is this peer's wall-clock time whenever the two agree."""
+        wall_ms, before = self.wall_ms(), self._wall_offset
+        self._wall_offset = wall_ms - self.monotonic_ms()
+        if self.on_step is not None and not _agree(self._wall_offset, before):
+            self.on_step()
+        return wall_ms - self.ahead_ms
+
+    @property
+    def ahead_ms(self) -> int:
+        """How far the wall clock was ahead of the ensemble's time at its last reading, or 0 if they agreed."""
+        return 0 if self.offset is None or _agree(self.offset, self._wall_offset) else self._wall_offset - self.offset
+
+    def end_term(self) -> None:
+        """Forget what this peer knew as a leader, except for the ensemble's time."""
+        self.dissenters, self._has_agreed = (), False
+
+    def reconcile(self, offsets: Mapping[int, int | None], absent: AbstractSet[int], *, has_quorum: bool) -> bool:
+        """As the leader, return to the wall clock if that is allowed. Return True if the ensemble's time has jumped.
+
+        ``offsets`` has the wall clock of each connected voter that reports one, or None until its first report.
+        ``absent`` are the voters that are not connected. ``has_quorum`` means that the others form a quorum.
+        """
+        self.now_ms()
+        is_jump = bool(self.ahead_ms)
+        dissenters = {sid for sid, offset in offsets.items() if offset is None or not _agree(offset, self._wall_offset)}
+        if not (self._has_agreed and has_quorum):
+            dissenters |= absent
+        self.dissenters = tuple(sorted(dissenters)) if is_jump else ()
+        if self.dissenters:
+            return False
+        self.offset, self._has_agreed = self._wall_offset, True
+        return is_jump
+
+    def describe(self) -> Iterator[str]:
+        """Yield a warning for ``trioquorum status`` if this leader does not use its wall clock."""
+        if self.dissenters:
+            yield (
+                f"its clock differs by {self.ahead_ms / 1000:+.0f} s from the ensemble's time, which it keeps until "
+                f"peers {list(self.dissenters)} run and agree; synchronize the clocks"
+            )
+
+
+class ClockLink:
+    """One end of the exchange of CLOCK packets on one link. Both ends run the same code."""
+
+    def __init__(self, clock: EnsembleClock) -> None:
+        self.offset: int | None = None
+        """The offset of the time that the other end reports, from its last reading that was recent enough."""
+        self._clock = clock
+        self._lead_ms: int | None = None  # the other end's monotonic clock is at least this far ahead
+
+    @property
+    def has_received(self) -> bool:
+        """Whether the other end has sent a reading."""
+        return self._lead_ms is not None
+
+    def stamp(self, time_ms: int) -> ClockReading:
+        """Return the reading that reports ``time_ms`` to the other end."""
+        now_ms = self._clock.monotonic_ms()
+        return ClockReading(time_ms, now_ms, UNKNOWN if self._lead_ms is None else now_ms + self._lead_ms)
+
+    def receive(self, reading: ClockReading) -> None:
+        """Update ``offset``, unless the reading is too old, or is the first of this link and so has an unknown age."""
+        now_ms = self._clock.monotonic_ms()
+        self._lead_ms = reading.sent_ms - now_ms
+        if now_ms - reading.earliest_ms <= SKEW_MS:
+            self.offset = reading.time_ms - (reading.earliest_ms + now_ms) // 2
+
+
+class FollowerClock:
+    """A follower's end of the exchange. Except for the first, its replies travel with its replies to pings."""
+
+    def __init__(self, clock: EnsembleClock) -> None:
+        self._clock = clock
+        self._link = ClockLink(clock)
+        self._owes_reply = False
+
+    def receive(self, reading: ClockReading) -> ClockReading | None:
+        """Keep the leader's time, and return the reply if it is due at once."""
+        self._owes_reply = self._link.has_received
+        self._link.receive(reading)
+        if self._link.offset is not None:
+            self._clock.offset = self._link.offset
+        return None if self._owes_reply else self._link.stamp(self._clock.wall_ms())
+
+    def on_ping(self) -> ClockReading | None:
+        """Return the reading to add to the reply to a ping, if one is due."""
+        if not self._link.has_received:
+            self._clock.offset = None  # This leader reports no time, so a correction of it would go unnoticed.
+        is_due, self._owes_reply = self._owes_reply, False
+        return self._link.stamp(self._clock.wall_ms()) if is_due else None
+
+
+def _agree(offset: int, other: int) -> bool:
+    return abs(offset - other) <= SKEW_MS
