@@ -101,8 +101,7 @@ EDITS = {
     "retry-before-shutdown": PLAIN_JOB | {"scheduler.shutdown": f"{RETRY}; scheduler.shutdown"},
     "retry-in-loop": {
         "client.ensure(": "client.retry(client.ensure, ",
-        "client.transaction(": "client.retry(client.transaction(",
-        ".commit()": ".commit)",
+        "client.set(": "client.retry(client.set, ",
     },
 }
 
