@@ -3,6 +3,7 @@
 from contextlib import suppress
 from typing import Annotated, Any, Final
 
+import trio
 import typer
 
 from trioquorum.bulk.preflight import NO_VERSION
@@ -30,6 +31,7 @@ COLUMNS = {
 }
 
 LIMIT_MAX: Final = 2**63 - 1
+CLEANUP_TIMEOUT_S: Final = 10.0
 
 PROBE_PATH: Final = f"{QUOTA}/trioquorum-enforcement-probe"
 """The subject of the temporary quota. It is never created, and needs only the permission that every quota needs."""
@@ -114,7 +116,8 @@ async def _are_enforced(client: Client) -> bool:
             raise
         return error.code is Code.QUOTAEXCEEDED
     finally:
-        await _remove(client, PROBE_PATH)
+        with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):  # Otherwise the next probe removes it.
+            await _remove(client, PROBE_PATH)
     return False
 
 
