@@ -97,6 +97,7 @@ class Session:
     """
 
     has_who_am_i = True
+    lease = None  # The commands hold no locks.
 
     def __init__(self, tree, user, chroot="", *, fail_after=0, error=Code.SESSIONEXPIRED, before_write=None):
         self.tree = {
