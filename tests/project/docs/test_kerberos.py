@@ -113,7 +113,7 @@ def test_kerberos_instructions_work():
         before = json.loads(first.run(f"trioquorum stat /billing --json {OPERATOR}"))["mzxid"]
         first.run(f"trioquorum set /billing mistake {OPERATOR}")
         assert "mistake" in first.run(f"trioquorum history /billing {admin}")
-        first.run(f"trioquorum undo /billing --at {before} --go {admin}")
+        first.run(f"trioquorum undo /billing --at {before} --go --acls keep {admin}")
         assert "10.0.0.3:2281" in first.run(f"trioquorum members {OPERATOR}")
         first.run(f"trioquorum export /billing billing.json {OPERATOR}")
         first.run(f"trioquorum import billing.json --to /copy {OPERATOR}")
