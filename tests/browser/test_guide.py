@@ -81,6 +81,7 @@ def test_election_and_synchronization(fresh):
     click(page, "Follow a write")
     expect(page.locator('.timeline [data-kind="committed"]')).to_have_count(3)
     expect(page.locator(".time-axis")).to_be_in_viewport()
+    assert_accessible(page)
 
     victim = fresh.leader()
     row = f'#controls tr[data-peer="{victim}"]'

@@ -25,7 +25,7 @@ export class UnknownOutcome extends Error {}
  * @typedef {Readonly<{path: string, czxid: bigint, version: number, content: any}>} Base
  */
 
-/** @typedef {{zxid?: bigint, path?: string, stat?: {czxid: bigint}}} Reply It is empty if the real reply was lost. */
+/** @typedef {{zxid?: bigint, sent_ms?: number, path?: string, stat?: {czxid: bigint}}} Reply It is empty if the real reply was lost. */
 
 /** @returns {Promise<Base>} */
 export async function readValue(session, path, watch = false) {
@@ -110,7 +110,8 @@ function ifHiddenOrMissing(error) {
 async function sendOnce(session, { send, inspect, change, query, prefix = "" }, onLost) {
   const [author, since] = [sessionText(session.id), session.lastZxid];
   try {
-    return await send();
+    const sent_ms = Date.now();
+    return { ...(await send()), sent_ms };
   } catch (error) {
     if (!NO_REPLY.has(error.code)) throw error;
   }

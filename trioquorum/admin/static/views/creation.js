@@ -37,8 +37,7 @@ export class CreationForm {
     this.#submit.disabled = true;
     const failure = await writes.record(`the new znode ${visible(joined(parent, name))}`, async (say) => {
       if (name.includes("/")) throw invalid('it contains a "/". Create one znode at a time');
-      const sent_ms = Date.now();
-      const { path, zxid } = await createChild(session, parent, child, () => say(FINDING_OUT)).catch((error) => {
+      const { path, zxid, sent_ms } = await createChild(session, parent, child, () => say(FINDING_OUT)).catch((error) => {
         throw error.code === BAD_ARGUMENTS ? invalid('ZooKeeper refuses ".", "..", control characters and emoji') : error;
       });
       if (zxid) follower.follow(visible(path), zxid, sent_ms, Date.now(), visible(parent));

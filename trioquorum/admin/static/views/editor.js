@@ -101,8 +101,7 @@ export class ZnodeEditor {
     this.#updateButton();
     await writes.record(`the ${form.noun} of ${name}`, async (say) => {
       const content = await form.content();
-      const sent_ms = Date.now();
-      const { zxid, stat } = await form.write(session, base, content, () => say(FINDING_OUT));
+      const { zxid, stat, sent_ms } = await form.write(session, base, content, () => say(FINDING_OUT));
       const czxid = stat?.czxid ?? base.czxid;
       this.#base = Object.freeze({ path: base.path, czxid, version: base.version + 1, content });
       this.#clean = snapshot;

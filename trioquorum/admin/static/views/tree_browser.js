@@ -105,9 +105,8 @@ export class TreeBrowser {
     this.writes.record("a temporary znode to follow", async (say) => {
       if (this.session.state !== "connected") say("Waiting for a peer with a quorum…");
       await this.session.connected();
-      const sent_ms = Date.now();
       const child = { name: TRACED_PREFIX, bytes: encoded(text), flags: EPHEMERAL_SEQUENTIAL, acl: OPEN_ACL };
-      const { path, zxid } = await createChild(this.session, "/", child, () => say(FINDING_OUT));
+      const { path, zxid, sent_ms } = await createChild(this.session, "/", child, () => say(FINDING_OUT));
       follower.root.open = true;
       if (zxid) follower.follow(path, zxid, sent_ms, Date.now());
       this.#list.again("/");
