@@ -13,7 +13,8 @@ from tests.kit.launcher import free_ports
 from trioquorum.admin.server import serve
 from trioquorum.admin.settings import AdminSettings
 from trioquorum.admin.subtrees import SUBTREE_PROTOCOL
-from trioquorum.bulk.undo import acl_entries, next_sequence, read_subtree
+from trioquorum.bulk.reads import read_subtree
+from trioquorum.bulk.types import acl_entries, next_sequence
 from trioquorum.cli import app
 from trioquorum.client import connect_tcp
 from trioquorum.config import ServerConfig

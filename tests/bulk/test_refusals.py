@@ -14,9 +14,10 @@ from typer.testing import CliRunner
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
 from trioquorum.admin import subtrees
 from trioquorum.bulk import operations
+from trioquorum.bulk.executor import ConcurrentModification, execute_plan
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import plan_copy
-from trioquorum.bulk.undo import Caller, ConcurrentModification, execute_plan
+from trioquorum.bulk.types import Caller
 from trioquorum.cli import app
 from trioquorum.cli.request_errors import explain_error
 from trioquorum.client import walk

@@ -13,16 +13,11 @@ import trio
 from typer.testing import CliRunner
 
 from trioquorum import Server
-from trioquorum.bulk import undo
-from trioquorum.bulk.undo import (
-    ConcurrentModification,
-    Plan,
-    Step,
-    TargetZnode,
-    execute_plan,
-    make_plan,
-    read_subtree,
-)
+from trioquorum.bulk import executor
+from trioquorum.bulk.executor import ConcurrentModification, execute_plan
+from trioquorum.bulk.planner import make_plan
+from trioquorum.bulk.reads import read_subtree
+from trioquorum.bulk.types import Plan, Step, TargetZnode
 from trioquorum.cli import app
 from trioquorum.client import Client, connect_tcp
 from trioquorum.wire.records import Acl
@@ -228,8 +223,8 @@ def test_undo_reports_concurrently_recreated_node(server: tuple[str, Path], monk
         await client.delete("/anew")
         await client.create("/anew", b"theirs")
 
-    zxid, check = trio.run(live), undo._check
-    monkeypatch.setattr(undo, "_check", check_too_early)
+    zxid, check = trio.run(live), executor._check
+    monkeypatch.setattr(executor, "_check", check_too_early)
     code, said = run(server, "/anew", "--at", zxid, "--go")
     assert code == 7
     assert "/anew was deleted and created again meanwhile, and is overwritten" in said

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from tests.kit.samples import sample
 from trioquorum import Server
-from trioquorum.bulk import undo
+from trioquorum.bulk import executor, planner
 from trioquorum.cli import app, znodes
 from trioquorum.client import batcher
 
@@ -112,8 +112,8 @@ def test_one_sequential_child_advances_its_recreated_parent(scene, remember):
 
 
 def test_a_counter_that_is_too_high_is_refused_but_a_timestamp_is_no_counter(scene, remember, monkeypatch):
-    monkeypatch.setattr(undo, "ADVANCE_MAX", 3)
-    monkeypatch.setattr(undo, "SUFFIX_TRUSTED_MAX", 3)
+    monkeypatch.setattr(planner, "ADVANCE_MAX", 3)
+    monkeypatch.setattr(planner, "SUFFIX_TRUSTED_MAX", 3)
     top = remember.top
     scene.client.create(f"{top}/dated/backup-1767532801", makepath=True)
     scene.client.create(f"{top}/jobs")
@@ -204,7 +204,7 @@ def test_a_long_undo_shows_totals_first_and_progress_and_can_be_resumed(scene, m
     first, *rest = scene.undo("/long", at, "--dry-run").stdout.splitlines()
     assert first.endswith("would create 150 znodes.")
     assert (len(rest), rest[-2], scene.client.exists("/long")) == (102, "... and 50 more; --all lists them", None)
-    commit = undo._commit
+    commit = executor._commit
 
     async def interrupt_the_third(client, steps):
         if await client.get_all_children_number("/long") > 90 if steps[0].path != "/long" else False:
@@ -212,7 +212,7 @@ def test_a_long_undo_shows_totals_first_and_progress_and_can_be_resumed(scene, m
         return await commit(client, steps)
 
     with monkeypatch.context() as patch:
-        patch.setattr(undo, "_commit", interrupt_the_third)
+        patch.setattr(executor, "_commit", interrupt_the_third)
         result = scene.undo("/long", at)
     assert result.exit_code == 130
     assert "33 %: 1 of 3 transactions done" in result.stderr

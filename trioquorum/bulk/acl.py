@@ -24,19 +24,19 @@ import trio
 from msgspec.structs import replace
 
 from trioquorum.bulk import preflight
+from trioquorum.bulk.executor import StepFailed
 from trioquorum.bulk.operations import OnRead, require_user_path
-from trioquorum.bulk.undo import (
+from trioquorum.bulk.reads import read_subtree
+from trioquorum.bulk.types import (
     SYSTEM,
     Caller,
     CurrentZnode,
     Plan,
     Step,
-    StepFailed,
     TargetZnode,
     acl_entries,
     is_masked,
     mask_hashes,
-    read_subtree,
 )
 from trioquorum.client import Client
 from trioquorum.client.batcher import ATTEMPTS_MAX, reconnect

@@ -18,7 +18,7 @@ from enum import StrEnum
 from msgspec.structs import replace
 
 from trioquorum.bulk.preflight import OperationRefused
-from trioquorum.bulk.undo import CurrentZnode, TargetZnode, acl_entries, is_masked, mask_hashes
+from trioquorum.bulk.types import CurrentZnode, TargetZnode, acl_entries, is_masked, mask_hashes
 from trioquorum.errors import Code
 from trioquorum.tree.paths import ROOT, parent_of
 from trioquorum.wire.records import Acl

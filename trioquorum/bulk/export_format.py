@@ -20,7 +20,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from trioquorum.bulk.undo import CurrentZnode, TargetZnode, is_masked, next_sequence
+from trioquorum.bulk.types import CurrentZnode, TargetZnode, is_masked, next_sequence
 from trioquorum.errors import ConfigError
 from trioquorum.wire.records import Acl, Perm
 

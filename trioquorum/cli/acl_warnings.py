@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from trioquorum.bulk.acl import AclPlan
-from trioquorum.bulk.undo import SYSTEM
+from trioquorum.bulk.types import SYSTEM
 from trioquorum.cli.past import warn
 from trioquorum.cli.znode_types import query_kind
 from trioquorum.client import Client

@@ -9,7 +9,8 @@ import trio
 import typer
 
 from trioquorum.bulk.acl import AclChange, AclPlan, apply_acl, plan_acl
-from trioquorum.bulk.undo import Caller, StepFailed
+from trioquorum.bulk.executor import StepFailed
+from trioquorum.bulk.types import Caller
 from trioquorum.cli import znodes
 from trioquorum.cli.acl_warnings import warn_about_plan
 from trioquorum.cli.command_context import CommandContext

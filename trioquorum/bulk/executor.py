@@ -1,0 +1,194 @@
+"""Executes a plan as transactions, and determines the outcome of a transaction whose reply was lost.
+
+Each write names the version that the plan saw, so a concurrent change fails its transaction. Versions restart when a
+znode is deleted and created again, so each czxid is checked just before the transaction. No request can check a czxid
+atomically, but the response to a setData has it, and an overwrite in that window is reported. The response to a
+delete has no czxid, so deleting a znode that was recreated in that window, with the same version, goes unnoticed.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+import anyio.lowlevel
+
+from trioquorum.bulk.types import PLACEHOLDER, Plan, Step, next_sequence
+from trioquorum.client.batcher import Batcher
+from trioquorum.client.failures import FailureKind, classify
+from trioquorum.client.transaction import Result
+from trioquorum.client.walk import call_for_each, join
+from trioquorum.errors import Code, RequestFailed, TransactionFailed
+from trioquorum.wire.records import Stat
+
+if TYPE_CHECKING:
+    from trioquorum.client.client import Client
+
+
+CONFLICT_CODES: Final = frozenset((Code.BADVERSION, Code.NONODE, Code.NODEEXISTS, Code.NOTEMPTY))
+"""The errors that a concurrent change causes."""
+
+
+class ConcurrentModification(RequestFailed):
+    """Another client changed ``path`` after the plan was made. The current transaction was not applied."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(Code.BADVERSION)
+        self.path = path
+
+
+class Overwritten(RequestFailed):
+    """Another client recreated ``path`` just before it was written. The lost value is in the tree at ``zxid``."""
+
+    def __init__(self, path: str, zxid: int) -> None:
+        super().__init__(Code.BADVERSION)
+        self.path = path
+        self.zxid = zxid
+
+
+class StepFailed(RequestFailed):
+    """The servers rejected the write to ``path``. The current transaction was not applied."""
+
+    def __init__(self, code: Code, path: str) -> None:
+        super().__init__(code)
+        self.path = path
+
+
+async def execute_plan(
+    client: "Client",
+    plan: Plan,
+    done: Callable[[int], object] = lambda _: None,
+    on_applied: Callable[[list[Step]], object] = lambda _: None,
+) -> None:
+    """Execute the plan. After an error, the earlier transactions remain applied.
+
+    ``done`` receives the number of finished ``plan.transactions()`` after each one. The batcher may split those, so
+    ``on_applied`` receives the steps of each transaction that was really committed.
+
+    Raises:
+        ConcurrentModification: a znode is no longer as the plan saw it.
+        Overwritten: a znode was recreated just before it was written. That transaction was applied.
+        RequestFailed: a write was rejected (``StepFailed``), or no server responds.
+    """
+    await anyio.lowlevel.checkpoint()  # A cancellation during planning must take effect before the first write.
+    executor = _Executor(client, on_applied)
+    batcher = Batcher[Step](client.sync, executor.commit, executor.was_applied, executor.report)
+    for number, steps in enumerate(plan.transactions(), 1):
+        await batcher.send(steps)
+        done(number)
+
+
+class _Executor:
+    """Commits the batches of one plan, and determines the outcome of a batch whose reply was lost."""
+
+    def __init__(self, client: "Client", on_applied: Callable[[list[Step]], object]) -> None:
+        self._client = client
+        self._on_applied = on_applied
+        self._overwritten: Overwritten | None = None
+        self._counter = 0
+        """The sequence counter that the first step of the current batch advances, before that batch."""
+
+    async def commit(self, steps: list[Step]) -> None:
+        """Apply ``steps`` atomically."""
+        client, first = self._client, steps[0]
+        self._counter = -1
+        await _check(client, steps)
+        if first.do == "sequence":
+            self._counter = await self._read_counter(first.path)
+        owners = [step for step in steps for _ in range(step.operations)]
+        results: list[Result] = []
+        try:
+            if first.wanted is not None and first.do == "acl":
+                await client.set_acl(first.path, first.wanted.acl or [], first.aversion)
+            elif first.wanted is not None and first.do == "set" and len(steps) == 1:
+                results = [await client.set(first.path, first.wanted.data, _version(first))]
+            else:
+                results = await _commit(client, steps)
+        except RequestFailed as error:
+            if classify(error) is FailureKind.UNKNOWN:
+                raise
+            path = owners[error.at if isinstance(error, TransactionFailed) else 0].path
+            if error.code in CONFLICT_CODES:
+                raise ConcurrentModification(path) from None
+            if error.code is Code.BADARGUMENTS and not isinstance(error, TransactionFailed):
+                raise  # The batcher splits it.
+            raise StepFailed(error.code, path) from None
+        for step, result in zip(owners, results, strict=False):
+            if step.found and isinstance(result, Stat) and result.czxid != step.found.stat.czxid:
+                self._overwritten = Overwritten(step.path, result.mzxid - 1)
+
+    def report(self, steps: list[Step]) -> None:
+        """Pass on an applied batch, and stop if it has overwritten another client's znode."""
+        self._on_applied(steps)
+        if self._overwritten is not None:
+            raise self._overwritten
+
+    async def was_applied(self, steps: list[Step]) -> bool:
+        """Return whether the tree shows the effect of a batch. It is atomic, so its first and last step must agree.
+
+        Raises:
+            ConcurrentModification: they disagree, so another client has written.
+        """
+        if steps[0].do == "sequence" and self._counter < 0:
+            return False
+        others = list({step.path: step for step in steps if step.do != "sequence"}.values())
+        if not others:
+            return await self._read_counter(steps[0].path) >= self._counter + steps[0].count
+        applied = await self._shows(others[0])
+        if applied != await self._shows(others[-1]):
+            raise ConcurrentModification(others[0 if applied else -1].path)
+        return applied
+
+    async def _read_counter(self, path: str) -> int:
+        [reply] = await call_for_each(self._client.get_acl, [path])  # Unlike exists, this also works with only ADMIN.
+        return 0 if reply is None else next_sequence(reply[1].cversion, reply[1].num_children)
+
+    async def _shows(self, step: Step) -> bool:
+        try:
+            if step.do == "acl":
+                return (await self._client.get_acl(step.path))[1].aversion == step.aversion + 1
+            data, stat = await self._client.get(step.path)
+        except RequestFailed as error:
+            if error.code not in (Code.NONODE, Code.NOAUTH):
+                raise
+            return step.do in (("delete",) if error.code is Code.NONODE else ("create", "acl"))
+        if step.wanted is None:
+            return False
+        version = 0 if step.do == "create" else _version(step) + 1
+        return stat.version == version and (data or b"") == (step.wanted.data or b"")
+
+
+def _version(step: Step) -> int:
+    """Return the data version that a step expects. A znode that the plan did not see was created by the plan."""
+    return 0 if step.found is None else step.found.stat.version
+
+
+async def _check(client: "Client", steps: Sequence[Step]) -> None:
+    """Verify that every znode is still the one that the plan saw, not a new one with the same name and version."""
+    known = [step for step in steps if step.found is not None]
+    replies = await call_for_each(client.get_acl, [step.path for step in known])
+    for step, reply in zip(known, replies, strict=True):
+        assert step.found is not None
+        before = step.found.stat
+        if (
+            reply is None
+            or reply[1].czxid != before.czxid
+            or (step.do == "delete" and reply[1].aversion != before.aversion)
+        ):
+            raise ConcurrentModification(step.path)
+
+
+async def _commit(client: "Client", steps: Sequence[Step]) -> list[Result]:
+    batch = client.transaction()
+    for step in steps:
+        wanted, version = step.wanted, _version(step)
+        if step.do == "delete":
+            batch.delete(step.path, version)
+        elif step.do == "sequence":
+            placeholder = join(step.path, PLACEHOLDER)
+            for _ in range(step.count):
+                batch.create(placeholder).delete(placeholder)
+        elif wanted is not None and step.do == "set":
+            batch.set(step.path, wanted.data, version)
+        elif wanted is not None:
+            ttl = wanted.ttl_ms if wanted.kind == "ttl" else None
+            batch.create(step.path, wanted.data, acl=wanted.acl, container=wanted.kind == "container", ttl_ms=ttl)
+    return await batch.commit()
