@@ -92,6 +92,17 @@ def test_users_need_protected_peer_ports(write_file, network):
 
 
 @pytest.mark.realtime
+@pytest.mark.parametrize("network", ["loopback", "address", "trusted"])
+def test_check_warns_of_a_shared_ca_until_the_password_is_required(write_file, network):
+    host, keys, is_reachable = NETWORKS[network]
+    for ca, step in product(("clients", "peers"), ("proves = false\nrequired = false\n", "required = false\n", "")):
+        file = write_file(TLS.format("tls", "clients") + TLS.format("peer_tls", ca) + SASL + step, host, keys)
+        checked = CliRunner().invoke(app, ["check", str(file)])
+        is_exposed = is_reachable and ca == "clients" and bool(step)
+        assert ("share a CA" in checked.stderr, checked.exit_code) == (is_exposed, 0), (ca, step)
+
+
+@pytest.mark.realtime
 def test_check_prints_a_table_that_works_with_a_real_password(write_file):
     def check(tables):
         return CliRunner().invoke(app, ["check", str(write_file(USERS + tables))])

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from trioquorum.config import ServerConfig
+from trioquorum.config.checks import is_reachable, peer_addresses
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
 from trioquorum.pipeline.kerberos import acceptor
@@ -15,9 +16,32 @@ from trioquorum.wire.certificate import Certificate
 
 
 def inspect_settings(config: ServerConfig) -> list[Finding]:
-    """Return the cipher suites and CAs that work with Java, but not with OpenSSL."""
+    """Return the cipher suites and CAs that work only with Java, and a CA that lets clients join as peers."""
     suites = [text for settings in filter(None, (config.tls, config.peer_tls)) for text in unusable_suites(settings)]
-    return [Finding(text, Severity.WARNING) for text in suites] + [*map(Finding, dict.fromkeys(_ambiguous_cas(config)))]
+    warnings = [Finding(text, Severity.WARNING) for text in (*suites, *_warn_shared_ca(config))]
+    return warnings + [*map(Finding, dict.fromkeys(_ambiguous_cas(config)))]
+
+
+def has_shared_ca(config: ServerConfig) -> bool:
+    """Return whether a CA is trusted for the certificates of both clients and peers."""
+    if config.tls is None or config.peer_tls is None or not config.asks_for_certificates:
+        return False
+    try:
+        clients, peers = (trusted_certificates(each) for each in (config.tls, config.peer_tls.for_callers()))
+    except ConfigError:
+        return False  # ``unusable_files`` reports it.
+    return not {each.public_key for each in clients}.isdisjoint(each.public_key for each in peers)
+
+
+def _warn_shared_ca(config: ServerConfig) -> Iterator[str]:
+    """Warn during the rolling restarts that add a password to peers whose CA also signs client certificates."""
+    if config.peer_sasl is None or config.peer_sasl.required or config.trust_peer_network:
+        return
+    if any(is_reachable(config, each) for each in peer_addresses(config.me)) and has_shared_ca(config):
+        yield (
+            "clients and peers share a CA, so a client can copy all znodes from the quorum port; finish the rolling "
+            "restarts, until peer_sasl.required (quorum.auth.serverRequireSasl) is on"
+        )
 
 
 def describe_expired_cas(config: ServerConfig, now: float) -> list[str]:
