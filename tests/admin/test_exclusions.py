@@ -82,6 +82,20 @@ async def test_znode_that_is_created_during_the_snapshot_is_protected(tmp_path, 
         assert (await server.request("/commands/snapshot", JOB))[0] == expected
 
 
+@pytest.mark.parametrize("required", [(), ("sasl",)])
+async def test_refused_handover_names_a_remedy_that_the_command_can_use(tmp_path, required):
+    """The command cannot send a SASL login with a handover, because a signature does not cover the body."""
+    ca = Authority(tmp_path)
+    async with secured_server(
+        tmp_path,
+        auth=AuthSettings(sasl_users=AUTH.sasl_users, required_schemes=frozenset(required)),
+        tls=TlsSettings(key_file=str(ca.issue("server.pem")), trust_file=str(ca.file), client_auth="need"),
+        client_addresses=(Address("tls", "127.0.0.1", 0),),
+    ) as server:
+        status, body = await server.request("/commands/handover", body=b"{}")
+    assert (status, b"--admin-token-file" in body, b"sasl" in body.lower()) == (401, True, False), body
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("required", [(), ("digest",)])
 @pytest.mark.parametrize("credential", ["none", "invented login", "login", "token", "certificate", "not needed"])

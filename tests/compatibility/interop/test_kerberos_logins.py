@@ -604,7 +604,7 @@ def test_disabled_account_is_retried_after_seconds(servers, account):
     ("fault", "cause"),
     [
         ("missing keytab", r"the keytab \S+keytab has no usable key"),
-        ("missing keytab beside a foreign ticket", r"the keytab \S+keytab has no usable key"),
+        ("missing keytab beside a foreign ticket", r"has no usable key.*unset KRB5_CLIENT_KTNAME"),
         ("one name", "different principals"),
     ],
 )
