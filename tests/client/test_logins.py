@@ -52,7 +52,8 @@ def test_dial_without_a_host_name_needs_a_whole_principal():
     [
         ("kerberos:a\nkerberos:b", "only one SASL login"),
         ("kerberos:a\nsasl:name:password", "only one SASL login"),
-        ("kerberos: a", "like kerberos:zookeeper"),
+        ("kerberos: a", "has spaces around"),
+        ("kerberos:a\tb", "like kerberos:zookeeper"),
     ],
 )
 def test_ambiguous_auth_file_is_refused(tmp_path, text, message):
