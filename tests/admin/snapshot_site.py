@@ -58,7 +58,8 @@ class Site:
     async def download(self, peer):
         """Return the status, the head and the body of the response to a request for a snapshot of ``peer``."""
         ours, theirs = memory_stream_pair()
-        request = f"GET /commands/snapshot HTTP/1.1\r\nHost: {HOST}\r\nAuthorization: digest a:b\r\n\r\n"
+        headers = f"Host: {HOST}\r\nAuthorization: digest a:b\r\nConnection: close\r\n"
+        request = f"GET /commands/snapshot HTTP/1.1\r\n{headers}\r\n"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.admins[peer].port.serve_stream, theirs)
             await ours.send_all(request.encode())

@@ -2,7 +2,6 @@
 
 import tracemalloc
 from contextlib import asynccontextmanager
-from itertools import count
 
 import pytest
 import trio
@@ -14,6 +13,8 @@ from trioquorum.storage.snapshot_files import receive
 from trioquorum.tree.data_tree import DataTree
 
 PATHS = [f"/together-{number}" for number in range(30)]
+TRANSACTIONS = 150
+"""Enough to outlast a download. The mock clock cannot advance until the writer has finished."""
 
 
 @asynccontextmanager
@@ -26,7 +27,7 @@ async def open_busy_site(peers, padding=b"", **settings):
             await client.create(f"{path}/padding", padding)
 
         async def change_all():
-            for number in count(1):
+            for number in range(1, TRANSACTIONS + 1):
                 transaction = client.transaction()
                 for path in PATHS:
                     transaction.set(path, b"%d" % number)
@@ -55,7 +56,7 @@ async def test_download_has_whole_transactions(peers, source, compression, autoj
     tree = await parse(body)
     assert status == 200
     assert len({tree.nodes[path].data for path in PATHS}) == 1
-    assert tree.nodes[PATHS[0]].data != b"0"
+    assert 0 < int(tree.nodes[PATHS[0]].data) < TRANSACTIONS
     assert f"last_zxid: {tree.last_zxid:#x}" in head
     assert f"snapshot_size: {len(body)}" in head
 

@@ -239,6 +239,7 @@ async def corrupt_winner(site: Site) -> None:
     await trio.sleep(1)
     node = ensemble.peers[winner].database.tree.nodes[path]
     assert isinstance(node, Node)
+    assert isinstance(node.record, bytes)
     node.record = node.record.replace(VALUE, WRONG_VALUE)
 
     def fail_at_mismatch(_: int, event: Event) -> None:

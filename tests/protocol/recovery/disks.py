@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import trio
 
 from trioquorum.limits import Limits
@@ -30,6 +31,17 @@ PAIR = ("/pair-a", "/pair-z")
 class Disk(NamedTuple):
     files: dict[str, bytes]
     holds: int
+
+
+def own_disk(sid, files):
+    """Return a disk with ``files`` as if server ``sid`` had written them. Otherwise they would count as a copy."""
+    try:
+        origin = msgspec.json.decode(files.get("origin", b"{}"), type=dict)
+    except msgspec.DecodeError:
+        origin = {}
+    if origin.get("server", -1) not in (-1, sid):
+        files = files | {"origin": msgspec.json.encode(origin | {"server": sid})}
+    return MemoryDisk(files)
 
 
 class SlowSnapshots(MemoryDisk):

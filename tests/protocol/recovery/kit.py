@@ -3,8 +3,7 @@
 import msgspec
 
 from tests.protocol.recovery.damage import record_offsets, zeroed
-from tests.protocol.recovery.disks import disk_states, unchecked_ensemble, without
-from trioquorum.storage.memory_disk import MemoryDisk
+from tests.protocol.recovery.disks import disk_states, own_disk, unchecked_ensemble, without
 from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 
@@ -23,8 +22,8 @@ def damaged():
 def play(disks, scenario):
     async def main():
         async with unchecked_ensemble() as ensemble:
-            for peer, files in zip(ensemble.peers.values(), disks, strict=True):
-                peer.disk = MemoryDisk(files)
+            for (sid, peer), files in zip(ensemble.peers.items(), disks, strict=True):
+                peer.disk = own_disk(sid, files)
             await ensemble.start()
             await scenario(ensemble)
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import trio
 
-from tests.protocol.recovery.disks import PAIR, WRITES, disk_states, files_of, recovered, resynced
+from tests.protocol.recovery.disks import PAIR, WRITES, disk_states, files_of, own_disk, recovered, resynced
 from trioquorum.events import BestReplicaIncomplete, DataUntrusted, HistoryKept, Refusal, RepairBlocked
 from trioquorum.storage.advice import Remedy
 from trioquorum.storage.memory_disk import MemoryDisk
@@ -41,7 +41,7 @@ class Operator:
         self.commands = []
         self._right = None
         for peer, disk in self.disks.items():
-            ensemble.peers[peer].disk = MemoryDisk(disk.files)
+            ensemble.peers[peer].disk = own_disk(peer, disk.files)
             ensemble.peers[peer].disk.copied_in = self.states[peer] == "older files copied in"
         ensemble.subscribe(self._read)
 

@@ -9,7 +9,7 @@ import trio
 from tests.kit.command_line import run as run_command
 from tests.kit.samples import sample
 from tests.protocol.recovery.damage import refusal_of, serve_alone
-from tests.protocol.recovery.disks import directory_with, files_in, files_of, unchecked_ensemble, without
+from tests.protocol.recovery.disks import directory_with, files_in, files_of, own_disk, unchecked_ensemble, without
 from tests.protocol.recovery.kit import play
 from tests.simulator.kit import events_of
 from tests.storage.kit import load
@@ -111,7 +111,7 @@ def test_member_with_a_foreign_origin_does_not_keep_the_majority_from_electing(f
     async def main():
         async with unchecked_ensemble(settings=Settings(tick_time_ms=2000)) as ensemble:
             for sid, peer in ensemble.peers.items():
-                peer.disk = MemoryDisk(own | {"origin": origin} if sid == foreign else own)
+                peer.disk = own_disk(sid, own | {"origin": origin} if sid == foreign else own)
             first, second = sorted(ensemble.peers.keys() - {foreign})
             await ensemble.start(foreign, first)
             await trio.sleep(delay_s)
@@ -303,7 +303,7 @@ def test_verify_accepts_the_gap_before_a_snapshot_from_the_leader():
     async def main():
         async with unchecked_ensemble() as ensemble:
             for sid, peer in ensemble.peers.items():
-                peer.disk = MemoryDisk(behind if sid == 3 else without(current, LOG))
+                peer.disk = own_disk(sid, behind if sid == 3 else without(current, LOG))
             for sids in ((1, 2), (3,)):
                 await ensemble.start(*sids)
                 await ensemble.wait_serving()

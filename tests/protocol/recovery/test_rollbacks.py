@@ -10,6 +10,7 @@ from tests.protocol.recovery.disks import (
     WRITES,
     disk_states,
     files_of,
+    own_disk,
     recovered,
     restored,
     unchecked_ensemble,
@@ -188,7 +189,7 @@ def test_server_refuses_a_leader_whose_history_forked_in_an_earlier_epoch():
     async def scenario():
         async with unchecked_ensemble() as ensemble:
             for peer, state in enumerate(("behind", "behind", "current"), 1):
-                ensemble.peers[peer].disk = MemoryDisk(disks[state].files)
+                ensemble.peers[peer].disk = own_disk(peer, disks[state].files)
             for _ in range(2):
                 await ensemble.stop()
                 await ensemble.start(1, 2)
@@ -270,7 +271,7 @@ def test_acknowledged_writes_are_quarantined_if_a_majority_was_rolled_back_unnot
     async def scenario():
         async with unchecked_ensemble() as ensemble:
             for peer, state in enumerate(("behind", "behind", "just crashed"), 1):
-                ensemble.peers[peer].disk = MemoryDisk(disks[state].files)
+                ensemble.peers[peer].disk = own_disk(peer, disks[state].files)
             await ensemble.start(1, 2)
             await ensemble.wait_serving()
             await ensemble.start(3)
