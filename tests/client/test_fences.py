@@ -15,6 +15,7 @@ from tests.client.servers import place as place
 from tests.kit.launcher import WITHIN_S
 from trioquorum.client import (
     Acl,
+    Code,
     ConnectionLoss,
     NoAuthError,
     Perm,
@@ -27,7 +28,10 @@ from trioquorum.client import (
 from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.errors import LocalProtocolError
+from trioquorum.pipeline.read_only import REFUSED_OPS
+from trioquorum.pipeline.service import Service
 from trioquorum.testing import ZooKeeper, open_ensemble
+from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum_transports.memory import MemoryNetwork
 
 REMEDY = "release the lock to write without it"
@@ -202,6 +206,29 @@ async def test_write_without_a_connection_names_its_znode(autojump_clock):
         with pytest.raises(ConnectionLoss, match=r"^CONNECTIONLOSS: /data: no connection") as lost:
             await client.set("/data", b"")
         assert lost.value.path == "/data"
+
+
+@pytest.mark.parametrize("write", ["create", "set", "delete", "transaction"])
+async def test_read_only_server_treats_a_holder_like_other_clients(write, autojump_clock, monkeypatch):
+    """A read-only trioquorum server does not resume a holder's session, so a normal one imitates its refusal."""
+
+    def refuse_writes(service, client, payload):
+        xid, op = REQUEST_HEADER.unpack_from(payload)
+        if op in REFUSED_OPS:
+            service.reply_in_order(client, xid, Code.NOTREADONLY)
+        else:
+            serve(service, client, payload)
+
+    async def describe_error(client):
+        with pytest.raises(RequestFailed, match=r"^NOTREADONLY") as refused:
+            await WRITES[write](client)
+        return type(refused.value), str(refused.value)
+
+    async with two_clients() as (holder, other, _), recipes.Lock(holder, "/lock"):
+        with monkeypatch.context() as patch:
+            serve = Service.request
+            patch.setattr(Service, "request", refuse_writes)
+            assert await describe_error(holder) == await describe_error(other)
 
 
 @pytest.mark.realtime
