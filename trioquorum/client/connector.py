@@ -217,6 +217,7 @@ def connect_tcp(
 
     The client connects to a random server of ``hosts``, and keeps its session when it has to move to another. It also
     learns of servers that join or leave later, if the ensemble's configuration uses the same addresses as ``hosts``.
+    If DNS withdraws the address at which the session began, the client reconnects once a new address has answered.
 
     When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session,
     unless your program has created ephemeral znodes without a recipe. Credentials, caches and persistent watches carry
