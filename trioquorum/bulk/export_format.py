@@ -8,7 +8,8 @@
 
 Paths are relative to ``top``, parents first. Without ``text`` and ``base64`` the data is null. ``sequence`` is the next
 sequence number, if it differs from the number of children in the file. ``kind`` is ``container``, or ``ttl``
-with ``ttl_ms``; without it the znode is persistent. Unknown and repeated keys are errors.
+with ``ttl_ms``; without it the znode is persistent. ``changed`` marks a container that the servers keep, because its
+data or ACL was set. Unknown and repeated keys are errors.
 """
 
 import base64
@@ -51,6 +52,8 @@ def encode_export(top: str, nodes: Mapping[str, CurrentZnode]) -> Iterator[str]:
             entry["sequence"] = sequence
         if node.kind in ("container", "ttl"):
             entry |= {"kind": node.kind} | ({"ttl_ms": node.ttl_ms} if node.kind == "ttl" else {})
+        if node.kind == "container" and node.was_changed:
+            entry["changed"] = True
         yield json.dumps(entry) + (",\n" if number < len(nodes) else "\n")
     yield "]}\n"
 
@@ -142,7 +145,15 @@ def _decode_entry(path: str, entry: "_Entry") -> TargetZnode:
         data = entry.base64 if entry.text is None else entry.text.encode()
     except UnicodeEncodeError:
         raise ConfigError('it has an unpaired surrogate, which is not text; use "base64" for binary data') from None
-    return TargetZnode(path=path, data=data, acl=acl, kind=entry.kind, ttl_ms=entry.ttl_ms, sequence=entry.sequence)
+    return TargetZnode(
+        path=path,
+        data=data,
+        acl=acl,
+        kind=entry.kind,
+        ttl_ms=entry.ttl_ms,
+        sequence=entry.sequence,
+        was_changed=entry.changed,
+    )
 
 
 def format_acl_entry(entry: Acl) -> str:
@@ -172,6 +183,7 @@ class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     sequence: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] | None = None
     kind: Literal["persistent", "container", "ttl"] = "persistent"
     ttl_ms: Annotated[int, msgspec.Meta(gt=0, lt=1 << 40)] | None = None
+    changed: bool = False
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):

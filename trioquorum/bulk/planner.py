@@ -5,6 +5,7 @@
 - A parent's sequence counter cannot be set, and starts at 0 in a new znode. So it is advanced, by creating and deleting
   a placeholder within a multi, before the children return. Otherwise new sequential znodes would sort before the
   restored ones, and then collide with them.
+- The servers keep a container whose data or ACL was set. So such a container gets its data in a second write.
 - Ephemerals are never created or changed: they belong to sessions.
 - An ACL that would deny the rest of the work is applied last. Until then the znode has that ACL plus one entry for the
   caller, so its data is never readable by anyone else who could not read it originally.
@@ -316,10 +317,11 @@ def _creation_steps(
     temporary = marked or (needs and not caller.may(acl, needs | Perm.READ))
     first = replace(node, acl=caller.widen(acl, needs)) if temporary else node
     large = bool(node.data) and Step(do="create", path=path, wanted=first).size > large_bytes
-    if large:
+    sets_data = large or (node.kind == "container" and node.was_changed)
+    if sets_data:
         first = replace(node, data=b"", acl=caller.widen(acl, needs | Perm.WRITE))
     steps = [Step(do="create", path=path, wanted=first)]
-    steps += [Step(do="set", path=path, wanted=node, auxiliary=True)] * large
+    steps += [Step(do="set", path=path, wanted=node, auxiliary=True)] * sets_data
     return steps, [Step(do="acl", path=path, wanted=node, auxiliary=True)] * (first is not node)
 
 

@@ -32,6 +32,7 @@ class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     """The target state of a znode. ``sequence`` is its next sequence number; it and ``acl`` are None if unknown.
 
     With ``keeps_acl`` the znode exists, and its ACL is to stay as it is. ``czxid`` identifies a past znode.
+    ``was_changed`` is true if its data or ACL was set after its creation, which makes the servers keep a container.
     """
 
     path: str
@@ -42,6 +43,7 @@ class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int | None = None
     keeps_acl: bool = False
     czxid: int | None = None
+    was_changed: bool = False
 
 
 class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +55,11 @@ class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
     acl: list[Acl]
     kind: Kind | None = None
     ttl_ms: int | None = None
+
+    @property
+    def was_changed(self) -> bool:
+        """Whether the data or the ACL was set after the znode's creation."""
+        return bool(self.stat.version or self.stat.aversion)
 
     @property
     def is_unfinished(self) -> bool:
