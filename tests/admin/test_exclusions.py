@@ -83,8 +83,8 @@ async def test_znode_that_is_created_during_the_snapshot_is_protected(tmp_path, 
 
 
 @pytest.mark.parametrize("required", [(), ("sasl",)])
-async def test_refused_handover_names_a_remedy_that_the_command_can_use(tmp_path, required):
-    """The command cannot send a SASL login with a handover, because a signature does not cover the body."""
+async def test_refusals_name_remedies_that_the_commands_can_use(tmp_path, required):
+    """``handover`` cannot send a SASL login, because a signature does not cover the body."""
     ca = Authority(tmp_path)
     async with secured_server(
         tmp_path,
@@ -93,6 +93,7 @@ async def test_refused_handover_names_a_remedy_that_the_command_can_use(tmp_path
         client_addresses=(Address("tls", "127.0.0.1", 0),),
     ) as server:
         status, body = await server.request("/commands/handover", body=b"{}")
+        assert b"over HTTPS, or its token" in (await server.request("/commands/dump"))[1]
     assert (status, b"--admin-token-file" in body, b"sasl" in body.lower()) == (401, True, False), body
 
 
