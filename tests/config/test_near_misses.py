@@ -52,6 +52,11 @@ def test_file_with_a_near_miss_is_refused(tmp_path, line, meant):
         load_zoo_cfg(write_files(tmp_path, line))
 
 
+def test_near_miss_in_a_dynamic_file_is_refused_with_the_right_spelling(tmp_path):
+    with pytest.raises(ConfigError, match=r"members:1: Server.1 .*; write server.1, or remove it"):
+        load_zoo_cfg(write_files(tmp_path, "Server.1=zoo1:2888:3888", dynamic="members"))
+
+
 @pytest.mark.parametrize("key", ["sessionRequireClientSaslAuth", "admin.forcehttps"])
 def test_option_with_a_near_miss_is_refused(tmp_path, key):
     file = write_files(tmp_path, "")

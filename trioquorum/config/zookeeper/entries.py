@@ -342,6 +342,7 @@ def read_entries(
     members = _by_key(((key_in_file(entry, warnings), entry) for entry in _file(file, warnings)), warnings)
     for key, entry in members.items():
         if not is_server_key(key):
+            reject_misspelled_member(entry)
             advice = "remove the line: the file's name has the version" if key == "version" else f"move it to {path}"
             raise ConfigError(f"{entry.where}: {entry.key} does not belong in a dynamic file; {advice}")
     return found | members
