@@ -59,6 +59,15 @@ def test_default_realm_is_the_one_that_jdk_17_reads(tmp_path, text, realm):
     assert load_krb5(tmp_path, text.replace("DIR", str(included))).kerberos_default_realm == realm
 
 
+def test_only_comments_of_krb5_conf_may_be_latin_1(tmp_path):
+    option = f"-Djava.security.krb5.conf={tmp_path}/krb5.conf"
+    (tmp_path / "krb5.conf").write_text(f"# Köln\n{MAIN}", "latin-1")
+    assert load(tmp_path, KERBEROS, option)[0].kerberos_default_realm == "MAIN"
+    (tmp_path / "krb5.conf").write_text(MAIN.replace("MAIN", "KÖLN"), "latin-1")
+    with pytest.raises(ConfigError, match="default_realm: is not UTF-8"):
+        load(tmp_path, KERBEROS, option)
+
+
 @pytest.mark.parametrize(
     ("line", "message"),
     [("include DIR/krb5.conf", "more than once"), ("include DIR/no", "no such file"), ("includedir DIR/no", "be read")],
