@@ -90,7 +90,7 @@ old_logs_undo_a_restore = Bug(
 # backup, recover, log truncate and purge
 
 backup_of_recovered_data_loses_the_cluster_id = Bug(
-    edit(f"{BACKUP}.create:back_up_directory", "restored=loaded.origin.rolled_back", "restored=False"),
+    edit(f"{BACKUP}.create:back_up_directory", "restored=origin.rolled_back", "restored=False"),
     case("origin.cluster_id ==", commands.test_backup_of_recovered_data_restores_a_peer_of_the_same_ensemble),
 )
 
