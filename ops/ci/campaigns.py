@@ -34,6 +34,10 @@ PUBLIC_TESTS = {
     "commands": ["tests/cli", "tests/tools"],
     "embedding": ["tests/embedding"],
     "pages": [f"tests/project/docs/test_{name}.py" for name in ("operations", "guides", "examples", "client_calls")],
+    "tutorials": [
+        f"tests/project/docs/test_{name}.py"
+        for name in ("first_steps", "three_servers", "async", "in_your_service", "write_a_transport", "kerberos")
+    ],
 }
 """The tests of each area of the public interface, as paths in the previous release. The client includes the recipes."""
 

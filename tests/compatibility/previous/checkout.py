@@ -25,6 +25,7 @@ class Checkout:
         for name in PRODUCT:
             shutil.rmtree(directory / name)
             shutil.copytree(ROOT / name, directory / name)
+        _git("-C", str(directory), "add", "--all", *PRODUCT)  # The tests of ops/demo copy only tracked files.
         renames = _git("diff", "--find-renames", "--name-status", "--diff-filter=R", commit, "--", *PRODUCT[:2])
         rows = (line.split("\t") for line in renames.decode().splitlines())
         self._moved = {_module_of(old): _module_of(new) for _, old, new in rows}
@@ -70,11 +71,18 @@ def repair_imports(source: str, modules: set[str], moved: dict[str, str]) -> str
         for alias in broken:
             full = moved.get(f"{module}.{alias.name}") or f"{moved.get(module, module)}.{alias.name}"
             parent, _, name = full.rpartition(".")
-            if _exists(parent, name):
-                imports.append(f"from {parent} import {name} as {alias.asname or alias.name}")
+            if home := _find_module(parent, name):
+                imports.append(f"from {home} import {name} as {alias.asname or alias.name}")
         first, last = statement.lineno - 1, statement.end_lineno or statement.lineno
         lines[first:last] = ["; ".join(imports)] + [""] * (last - first - 1)
     return "\n".join(lines)
+
+
+def _find_module(module: str, name: str) -> str | None:
+    """Return ``module`` if it has ``name``, or else the module of its package to which a split has moved that name."""
+    package = module.rpartition(".")[0]
+    siblings = sorted(file.stem for file in (ROOT / package.replace(".", "/")).glob("[a-z]*.py")) if package else []
+    return next((each for each in (module, *(f"{package}.{it}" for it in siblings)) if _exists(each, name)), None)
 
 
 def _exists(module: str, name: str) -> bool:
