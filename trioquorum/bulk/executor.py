@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 import anyio.lowlevel
 
+from trioquorum.bulk.reads import read_znodes
 from trioquorum.bulk.types import PLACEHOLDER, Plan, Step, next_sequence
-from trioquorum.client.batcher import Batcher
+from trioquorum.client.batcher import ATTEMPTS_MAX, Batcher, reconnect
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.transaction import Result
 from trioquorum.client.walk import call_for_each, join
@@ -52,6 +53,13 @@ class StepFailed(RequestFailed):
         self.path = path
 
 
+class OutcomeUnknown(RequestFailed):
+    """The reply to an atomic plan was lost, and the tree is unreachable, or has been changed again since."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.CONNECTIONLOSS)
+
+
 async def execute_plan(
     client: "Client",
     plan: Plan,
@@ -66,13 +74,14 @@ async def execute_plan(
     Raises:
         ConcurrentModification: a znode is no longer as the plan saw it.
         Overwritten: a znode was recreated just before it was written. That transaction was applied.
+        OutcomeUnknown: an atomic plan may or may not have been applied.
         RequestFailed: a write was rejected (``StepFailed``), or no server responds.
     """
     await anyio.lowlevel.checkpoint()  # A cancellation during planning must take effect before the first write.
     executor = _Executor(client, on_applied)
     batcher = Batcher[Step](client.sync, executor.commit, executor.was_applied, executor.report)
     for number, steps in enumerate(plan.transactions(), 1):
-        await batcher.send(steps)
+        await (executor.send_unsplit if plan.is_atomic else batcher.send)(steps)
         done(number)
 
 
@@ -86,6 +95,21 @@ class _Executor:
         self._counter = 0
         """The sequence counter that the first step of the current batch advances, before that batch."""
 
+    async def send_unsplit(self, steps: list[Step]) -> None:
+        """Apply ``steps`` as one transaction. Send it again if the connection was lost before it was applied."""
+        await anyio.lowlevel.checkpoint()
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                await self.commit(steps)
+            except RequestFailed as error:
+                if classify(error) is not FailureKind.UNKNOWN and error.code is not Code.SESSIONEXPIRED:
+                    raise
+                if not await _find_outcome(self._client, steps):  # noqa: ASYNC120
+                    continue
+            self.report(steps)
+            return
+        raise StepFailed(Code.CONNECTIONLOSS, steps[0].path)
+
     async def commit(self, steps: list[Step]) -> None:
         """Apply ``steps`` atomically."""
         client, first = self._client, steps[0]
@@ -93,19 +117,20 @@ class _Executor:
         await _check(client, steps)
         if first.do == "sequence":
             self._counter = await self._read_counter(first.path)
-        owners = [step for step in steps for _ in range(step.operations)]
+        owners = [step for step in steps for _ in range(step.operations - len(step.checks))]
+        paths = [*(step.path for step in owners), *(path for step in steps for path, _ in step.checks)]
         results: list[Result] = []
         try:
             if first.wanted is not None and first.do == "acl":
                 await client.set_acl(first.path, first.wanted.acl or [], first.aversion)
-            elif first.wanted is not None and first.do == "set" and len(steps) == 1:
+            elif first.wanted is not None and first.do == "set" and len(paths) == 1:
                 results = [await client.set(first.path, first.wanted.data, _version(first))]
             else:
                 results = await _commit(client, steps)
         except RequestFailed as error:
             if classify(error) is FailureKind.UNKNOWN:
                 raise
-            path = owners[error.at if isinstance(error, TransactionFailed) else 0].path
+            path = paths[error.at if isinstance(error, TransactionFailed) else 0]
             if error.code in CONFLICT_CODES:
                 raise ConcurrentModification(path) from None
             if error.code is Code.BADARGUMENTS and not isinstance(error, TransactionFailed):
@@ -156,6 +181,33 @@ class _Executor:
         return stat.version == version and (data or b"") == (step.wanted.data or b"")
 
 
+async def _find_outcome(client: "Client", steps: Sequence[Step]) -> bool:
+    """Return whether a transaction of creates, sets and deletes was applied, after its reply was lost.
+
+    Every znode that is in its planned state, or still in its previous one, is evidence. Others were changed since.
+
+    Raises:
+        OutcomeUnknown: there is no evidence, or it is contradictory.
+    """
+    try:
+        await reconnect(client.sync)
+        now = await read_znodes(client, [step.path for step in steps], acls=False)
+    except RequestFailed:
+        raise OutcomeUnknown from None
+    evidence = set()
+    for step in steps:
+        before, there = step.found, now.get(step.path)
+        if before and there and (there.stat.czxid, there.stat.version) == (before.stat.czxid, before.stat.version):
+            return False  # Versions never decrease, so this is proof.
+        if there is None and step.do != "set":
+            evidence.add(step.do == "delete")
+        elif there and step.wanted and (there.data or b"") == (step.wanted.data or b""):
+            evidence.add(True)
+    if len(evidence) != 1:
+        raise OutcomeUnknown
+    return evidence.pop()
+
+
 def _version(step: Step) -> int:
     """Return the data version that a step expects. A znode that the plan did not see was created by the plan."""
     return 0 if step.found is None else step.found.stat.version
@@ -191,4 +243,7 @@ async def _commit(client: "Client", steps: Sequence[Step]) -> list[Result]:
         elif wanted is not None:
             ttl = wanted.ttl_ms if wanted.kind == "ttl" else None
             batch.create(step.path, wanted.data, acl=wanted.acl, container=wanted.kind == "container", ttl_ms=ttl)
+    for step in steps:
+        for path, version in step.checks:
+            batch.check(path, version)
     return await batch.commit()

@@ -21,7 +21,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from trioquorum.bulk.types import CurrentZnode, TargetZnode, is_masked, next_sequence
+from trioquorum.bulk.types import CurrentZnode, TargetZnode, is_masked
 from trioquorum.errors import ConfigError
 from trioquorum.wire.records import Acl, Perm
 
@@ -40,16 +40,16 @@ _BEFORE_JSON: Final = b"\xef\xbb\xbf\xff\xfe\0 \t\r\n"
 """The bytes of byte order marks and of white space, in UTF-8, UTF-16 and UTF-32."""
 
 
-def encode_export(top: str, nodes: Mapping[str, CurrentZnode]) -> Iterator[str]:
+def encode_export(top: str, nodes: Mapping[str, CurrentZnode | TargetZnode]) -> Iterator[str]:
     """Yield the lines of the file for ``nodes``, which are ``top`` and its descendants, parents first."""
     children = Counter(path.rpartition("/")[0] or "/" for path in nodes if path != top)
     yield f'{{"format": "znodes", "version": 1, "top": {json.dumps(top)}, "znodes": [\n'
     for number, (path, node) in enumerate(nodes.items(), 1):
         entry: dict[str, object] = {"path": "" if path == top else path.removeprefix(top.rstrip("/"))}
         entry |= _encode_data(node.data)
-        entry["acl"] = [format_acl_entry(each) for each in node.acl]
-        if (sequence := next_sequence(node.stat.cversion, node.stat.num_children)) != children[path]:
-            entry["sequence"] = sequence
+        entry["acl"] = [format_acl_entry(each) for each in node.acl or ()]
+        if node.sequence not in (None, children[path]):
+            entry["sequence"] = node.sequence
         if node.kind in ("container", "ttl"):
             entry |= {"kind": node.kind} | ({"ttl_ms": node.ttl_ms} if node.kind == "ttl" else {})
         if node.kind == "container" and node.was_changed:

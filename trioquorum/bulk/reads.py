@@ -23,15 +23,16 @@ async def read_subtree(
     admit: Callable[[str], bool] = lambda _: True,
     on_read: Callable[[CurrentZnode], object] = lambda _: None,
     values: bool = True,
+    acls: bool = True,
 ) -> dict[str, CurrentZnode]:
     """Read ``top`` and those descendants that ``admit`` accepts, parents first, without the servers' own znodes.
 
-    ``unreadable``, ``on_read`` and ``values`` are as for ``read_znodes``.
+    ``unreadable``, ``on_read``, ``values`` and ``acls`` are as for ``read_znodes``.
     """
     found: dict[str, CurrentZnode] = {}
     level = [top]
     while level:
-        nodes = await read_znodes(client, level, unreadable, on_read=on_read, values=values)
+        nodes = await read_znodes(client, level, unreadable, on_read=on_read, values=values, acls=acls)
         found |= nodes
         parents = [path for path, node in nodes.items() if node.stat.num_children]
         level = [
@@ -50,10 +51,12 @@ async def read_znodes(
     *,
     on_read: Callable[[CurrentZnode], object] = lambda _: None,
     values: bool = True,
+    acls: bool = True,
 ) -> dict[str, CurrentZnode]:
     """Read the data, stat and ACL of those ``paths`` that exist. ``on_read`` receives each znode, and may raise.
 
-    Without ``values``, no data is kept, and only a znode with children must be readable.
+    Without ``values``, no data is kept, and only a znode with children must be readable. Without ``acls``, every
+    ACL is empty, which saves half of the requests.
 
     Raises:
         RequestFailed: NOAUTH: a znode is not readable. If ``unreadable`` is given, the path is added to it instead.
@@ -62,14 +65,17 @@ async def read_znodes(
     async def read(path: str) -> CurrentZnode | None:
         acl: list[Acl] = []
         try:
-            acl, acl_stat = await client.get_acl(path)
-            data, stat = await client.get(path) if values or acl_stat.num_children else (None, acl_stat)
+            if acls:
+                acl, acl_stat = await client.get_acl(path)
+                data, stat = await client.get(path) if values or acl_stat.num_children else (None, acl_stat)
+                stat = replace(stat, aversion=acl_stat.aversion)
+            else:
+                data, stat = await client.get(path)
         except RequestFailed as error:
             if error.code is not Code.NOAUTH or unreadable is None or UNFINISHED in acl:
                 raise
             unreadable.add(path)
             return None
-        stat = replace(stat, aversion=acl_stat.aversion)
         node = CurrentZnode(path=path, data=data if values else None, stat=stat, acl=acl)
         on_read(node)
         return node

@@ -64,7 +64,24 @@ class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_unfinished(self) -> bool:
         """Whether an interrupted plan has left this znode with a temporary ACL."""
-        return UNFINISHED in self.acl and len(self.acl) > 1
+        return has_temporary_acl(self.acl)
+
+    @property
+    def sequence(self) -> int:
+        """The sequence number of its next sequential child."""
+        return next_sequence(self.stat.cversion, self.stat.num_children)
+
+    def as_target(self) -> TargetZnode:
+        """Return this state as a target. An unknown type counts as persistent; an ACL with hidden hashes is unknown."""
+        return TargetZnode(
+            path=self.path,
+            data=self.data,
+            acl=None if is_masked(self.acl) else self.acl,
+            kind="ephemeral" if self.stat.ephemeral_owner else self.kind or "persistent",
+            ttl_ms=self.ttl_ms,
+            sequence=self.sequence,
+            was_changed=self.was_changed,
+        )
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,19 +89,21 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     The ``grantee`` is never ``world:anyone``. The default, ``auth``, stands for the client's logins; if it has none,
     the servers reject it before the plan's first write. The servers also reject new ACLs with one of the
-    ``disabled_schemes``, although stored ACLs may still have them.
+    ``disabled_schemes``, although stored ACLs may still have them. A plan for a caller that ``is_unrestricted`` has no
+    temporary ACLs.
     """
 
     identities: Collection[tuple[str, str]] = ()
     grantee: tuple[str, str] = ("auth", "")
     disabled_schemes: Collection[str | None] = ()
+    is_unrestricted: bool = False
 
     def may(self, acl: Iterable[Acl], perms: int) -> bool:
         """Return whether ``acl`` certainly grants ``perms`` to this client."""
         for entry in acl:
             if (entry.scheme, entry.id) in (_ANYONE, *self.identities):
                 perms &= ~entry.perms
-        return not perms
+        return self.is_unrestricted or not perms
 
     def can_verify(self, acl: Sequence[Acl]) -> bool:
         """Return whether this client can certainly read the data and the complete ACL of a znode with ``acl``."""
@@ -111,6 +130,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     A ``sequence`` step skips ``count`` sequence numbers. An ``acl`` step expects the ACL version ``aversion``. An
     ``auxiliary`` step only prepares or completes another one. A ``barrier`` step starts a new transaction.
+    ``checks`` are the paths and data versions of other znodes; the step's transaction fails unless they match.
     """
 
     do: Literal["create", "set", "acl", "delete", "sequence"]
@@ -121,6 +141,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     aversion: int = 0
     auxiliary: bool = False
     barrier: bool = False
+    checks: Sequence[tuple[str, int]] = ()
 
     @property
     def size(self) -> int:
@@ -128,15 +149,16 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         path = len(self.path.encode()) + ENTRY_BYTES
         if self.do == "sequence":
             return self.operations * (path + ENTRY_BYTES)
+        checks = sum(len(checked.encode()) + ENTRY_BYTES for checked, _ in self.checks)
         if self.do == "delete" or self.wanted is None:
-            return path
+            return path + checks
         acl = sum(ENTRY_BYTES + len(entry.id or "") for entry in self.wanted.acl or ())
-        return path + len(self.wanted.data or b"") + acl
+        return path + len(self.wanted.data or b"") + acl + checks
 
     @property
     def operations(self) -> int:
         """The number of operations that it adds to a multi."""
-        return 2 * self.count or 1
+        return 2 * self.count or 1 + len(self.checks)
 
     @property
     def growth(self) -> int:
@@ -157,16 +179,20 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     ``failed`` maps those of them that should have been restored to the error code that describes the obstacle. The
     ``unverified`` ones are hidden from the caller, and an interrupted run may have finished them. They are no reason to
-    refuse the plan, but they rule out a report of success.
+    refuse the plan, but they rule out a report of success. A plan that ``is_atomic`` is one transaction, whatever its
+    size.
     """
 
     steps: list[Step]
     left: dict[str, str]
     failed: dict[str, Code] = {}
     unverified: set[str] = set()
+    is_atomic: bool = False
 
     def transactions(self) -> list[list[Step]]:
         """Group the steps into atomic batches. A setACL is always alone, because a multi cannot contain one."""
+        if self.is_atomic and self.steps:
+            return [self.steps]
         runs: list[deque[Step]] = []
         for step in self.steps:
             if not runs or step.barrier or "acl" in (step.do, runs[-1][0].do):
@@ -192,6 +218,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 def acl_entries(acl: Iterable[Acl]) -> frozenset[tuple[int, str | None, str | None]]:
     """Return an ACL as a set, because the order and the repetition of its entries have no effect."""
     return frozenset((entry.perms, entry.scheme, entry.id) for entry in acl)
+
+
+def has_temporary_acl(acl: Sequence[Acl]) -> bool:
+    """Return whether ``acl`` is one that an interrupted plan has left behind."""
+    return UNFINISHED in acl and len(acl) > 1
 
 
 def is_masked(acl: Sequence[Acl]) -> bool:
