@@ -4,11 +4,14 @@ It shares only the wire records with the product. It keeps the tree after every 
 the intermediate states, and it can interrupt a command after any transaction.
 """
 
+import functools
 import io
 import json
 from base64 import b64encode
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from hashlib import sha1
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
@@ -81,12 +84,16 @@ def children_of(tree, path):
 
 
 class Result(NamedTuple):
-    """A command's exit code, the reason for each znode that it reported, and the tree before and after each write."""
+    """A command's exit code, the reason for each znode that it reported, and the tree before and after each write.
+
+    The final ``tree`` also has the changes that other clients have made since the last write.
+    """
 
     code: int
     reported: dict
     states: list
     output: str
+    tree: dict
 
 
 class Session:
@@ -251,11 +258,42 @@ class Session:
 
     def acl(self, path, recursive=True, **arguments):
         """Run ``acl``."""
+        work = functools.partial(acl_command.acl, path=path, recursive=recursive, as_json=True, **arguments)
+        return self._run_in_session(path, work)
 
+    def deploy(self, path, tree, **options):
+        """Run ``deploy`` with a directory that has the values of ``tree``."""
+        from trioquorum.cli.deploy import deploy  # The model also runs 0.10.0, which lacks the newer commands.
+
+        with self._directory(path, tree) as folder:
+            return self._run(deploy, folder, path, as_json=True, **options)
+
+    def diff(self, path, tree):
+        """Run ``diff`` on the subtree ``path`` and a directory that has the values of ``tree``."""
+        from trioquorum.cli.diff import diff
+
+        with self._directory(path, tree) as folder:
+            return self._run(diff, path, f"file:{folder}", as_json=True)
+
+    def copy(self, path, target, *, move):
+        """Run ``copy`` or ``move``."""
+        from trioquorum.cli import copy_move
+
+        command = copy_move.move if move else copy_move.copy
+        return self._run_in_session(path, lambda context: command(context, path, target, as_json=True))
+
+    @contextmanager
+    def _directory(self, top, tree):
+        with TemporaryDirectory() as folder:
+            for each, inside in self._select(tree, top):
+                if each != "/zookeeper":
+                    directory = Path(folder, inside.removeprefix(top).lstrip("/"))
+                    directory.mkdir(exist_ok=True)
+                    (directory / ".value").write_bytes(tree[each].data)
+            yield Path(folder)
+
+    def _run_in_session(self, path, work):
         def command(options):
-            def work(context):
-                return acl_command.acl(context, path, recursive=recursive, as_json=True, **arguments)
-
             with reporting_request_errors(options, path):
                 options.run_in_session(work, options)
 
@@ -282,7 +320,7 @@ class Session:
         output = stream.buffer.getvalue().decode()
         lines = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
         reported = {(self.chroot + it["path"]).rstrip("/") or "/": it["why"] for it in lines if "why" in it}
-        return Result(code, reported, self.states, output)
+        return Result(code, reported, self.states, output, self.tree)
 
 
 _REQUESTS = {

@@ -18,6 +18,7 @@ ZNODES = [{"path": path, "acl": ["world:anyone:cdrwa"]} for path in ("", *(f"/{n
 COMMANDS = {
     "acl": ["acl", "-r", "TOP", "--add", "ip:10.0.0.1:r"],
     "delete": ["delete", "-r", "TOP"],
+    "diff": ["diff", "TOP", "TOP"],
     "export": ["export", "TOP"],
     "import": ["import", "-"],
     "tree": ["tree", "TOP"],

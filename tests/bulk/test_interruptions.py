@@ -29,11 +29,11 @@ pytestmark = pytest.mark.realtime
 NOT_BULK = {"follow", "watch", "lock"}
 """These run until they are interrupted, or run another program. ``tests/tools/lock`` interrupts ``lock``."""
 
-ALWAYS = {"go", "recursive"}
+ALWAYS = {"go", "recursive", "in_steps", "prune"}
 VARIED = {"overwrite"}
 """The flags that make a command write: those that are always set, and those that are tried both ways."""
 
-KNOWN_BULK = {"acl", "delete", "undo", "import"} | {
+KNOWN_BULK = {"acl", "delete", "undo", "import", "deploy", "copy", "move"} | {
     f"page {each}" for each in ("import", "restore", "undo", "copy", "move", "acl", "delete")
 }
 """Cases that must take several transactions, so that a change of the scene cannot silently stop testing them."""
@@ -62,6 +62,12 @@ class Command:
 
     def run(self, scene, tree):
         samples = {"path": tree.path, "source": "-", "at": hex(tree.zxid), "entries": describe_acl(PRIVATE)[0]}
+        samples["target"] = f"{tree.top}/new"
+        if "directory" in self.parameters:
+            samples["directory"] = scene.root_file.with_name(tree.top[1:])
+            samples["directory"].mkdir(exist_ok=True)
+            for number in range(12):
+                (samples["directory"] / f"{number}").write_bytes(b"new" * 100)
         words = [self.name]
         for name, parameter in self.parameters.items():
             option = [] if parameter.param_type_name == "argument" else parameter.opts[:1]

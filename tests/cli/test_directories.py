@@ -157,7 +157,8 @@ def test_a_log_directory_does_not_count_as_a_server(build):
 def test_table_has_every_command_that_takes_a_data_directory():
     commands = get_command(app).commands
     taking = {name for name, it in commands.items() if {"data_dir", "data_dirs"} & {each.name for each in it.params}}
-    assert taking - {line.split()[0] for line in COMMANDS} == {"undo"}, "undo reads the directory as get --at does"
+    like_get = {"undo", "export", "diff"}  # These read the directory as `get --at` does.
+    assert taking - {line.split()[0] for line in COMMANDS} == like_get
 
 
 @pytest.mark.slow

@@ -32,6 +32,10 @@ OTHERS = {
     "undo": ["/a", "--at", "{created}", "--go"],
     "export": ["/a", "{folder}/a.json"],
     "import": ["{folder}/a.json", "--to", "/b"],
+    "diff": ["/a", "/b"],
+    "copy": ["/a", "/c"],
+    "move": ["/c", "/d"],
+    "deploy": ["{folder}/config", "/d"],
     "quota": ["/b", "--count", "5"],
     "delete": ["/a"],
     "members": [],
@@ -84,6 +88,8 @@ def test_missing_member_is_named(fault, tmp_path):
             result = run(name, *words, *target)
             assert (result.exit_code, str(ensemble.ports[missing]) in result.output) == (3, True), (name, result.output)
         known = {"folder": tmp_path}
+        (tmp_path / "config").mkdir()
+        (tmp_path / "config/flag").write_text("on")
         for name, words in OTHERS.items():
             result = run(name, *(word.format(**known) for word in words), *target)
             assert result.exit_code == 0, (name, result.output)

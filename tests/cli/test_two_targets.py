@@ -48,8 +48,11 @@ def test_past_uses_the_chroot_of_the_environment_only_in_its_own_ensemble(scene,
 
 
 @pytest.mark.parametrize("name", PRESENT)
-def test_present_never_escapes_the_chroot_of_the_environment(scene, name):
-    result = run(scene, f"{scene.hosts}/jail", name, "/inner", last=["--", "true"] if name == "lock" else [])
+def test_present_never_escapes_the_chroot_of_the_environment(scene, name, tmp_path):
+    (tmp_path / "flag").touch()
+    first = [str(tmp_path)] if name == "deploy" else []
+    last = {"lock": ["--", "true"], "copy": ["/new"], "move": ["/new"]}.get(name, [])
+    result = run(scene, f"{scene.hosts}/jail", name, *first, "/inner", last=last)
     assert (result.exit_code, "ambiguous" in result.stderr) == (2, True), result.output
 
 

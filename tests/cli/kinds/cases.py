@@ -154,6 +154,37 @@ def run_import(site):
     site.expect("get", "/imported/child", says="value")
 
 
+@case("deploy")
+def run_deploy(site):
+    folder = site.folder / "config"
+    site.expect("export", "/app", folder, "--directory")
+    site.expect("deploy", folder, "/deployed", says="takes it back")
+    (folder / "child").rename(folder / "renamed")
+    site.expect("deploy", folder, "/deployed", "--prune")
+    assert site.expect("ls", "/deployed").split() == ["renamed"]
+
+
+@case("diff")
+def run_diff(site):
+    site.expect("create", "/compared", "other")
+    site.expect("diff", "/app", "/app", "--with-acls")
+    site.expect("diff", "/app/child", "/compared", code=9, says="+other")
+
+
+@case("copy")
+def run_copy(site):
+    site.expect("copy", "/app", "/copied", *["--no-types"] * bool(site.kind.zookeepers))
+    site.expect("get", "/copied/child", says="value")
+
+
+@case("move")
+def run_move(site):
+    site.expect("create", "/unmoved/child", "value", "--parents")
+    site.expect("move", "/unmoved", "/moved", *["--no-types"] * bool(site.kind.zookeepers))
+    site.expect("get", "/moved/child", says="value")
+    site.expect("stat", "/unmoved", code=5)
+
+
 @case("prompt")
 def run_prompt(site):
     site.expect("prompt", stdin="get /app/child\n", says="value")

@@ -1,0 +1,72 @@
+"""The command ``deploy``: make the values of a subtree equal to the files of a directory."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from trioquorum.bulk.deploy import TooLargeForOneRequest, plan_deploy
+from trioquorum.bulk.executor import OutcomeUnknown, StepFailed
+from trioquorum.cli import znodes
+from trioquorum.cli.command_context import CommandContext, run_with_client
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.interrupts import deferring_interrupts
+from trioquorum.cli.past import PastSource, reporting_history_errors, warn
+from trioquorum.cli.plans import ListAll, PlanRunner, exit_code_for, identify_caller
+from trioquorum.cli.shared import DryRun
+from trioquorum.cli.sources import Source, find_local_kind, read_source
+from trioquorum.errors import Code, ConfigError, RequestFailed
+from trioquorum.wire.zxid import hexadecimal
+
+
+def deploy(
+    options: ConnectionOptions,
+    directory: Annotated[Path, typer.Argument(help="A directory with one file for each znode.")],
+    path: znodes.ZnodePath,
+    prune: Annotated[bool, typer.Option("--prune", help="Also delete the znodes that have no file.")] = False,
+    dry_run: DryRun = False,
+    in_steps: Annotated[
+        bool, typer.Option("--in-steps", help="Use several transactions, for changes that exceed one request.")
+    ] = False,
+    everything: ListAll = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one change per line.")] = False,
+) -> None:
+    """Make the values of a subtree equal to the files of a directory, in one transaction.
+
+    Each file becomes a znode with the same bytes. The value of a directory's own znode is in its file .value, or else
+    is empty. All other names that begin with a dot are skipped. In a name, %XX stands for one byte, as in a URL.
+
+    Existing znodes keep their ACLs, and new ones get their parent's. --prune never deletes ephemeral znodes, held
+    locks, leases or /zookeeper. If another client changes a znode that the deploy writes, nothing is changed, and the
+    exit code is 7. After an interruption of --in-steps, repeat the command.
+    """
+
+    async def run(context: CommandContext) -> None:
+        client = context.client
+        with deferring_interrupts():
+            caller = await identify_caller(client, options)
+            plan = await plan_deploy(client, caller, files, prune=prune, in_steps=in_steps)
+            runner = PlanRunner(plan, as_json=as_json, everything=everything)
+            runner.say(f"Deploying to {path} {'would' if dry_run else 'will'} {runner.totals() or 'change nothing'}.")
+            if dry_run:
+                runner.dry_run()
+                return
+            undo = PastSource(options, None, None).command("undo", path, "--at", hexadecimal(client.last_zxid), "--go")
+            try:
+                await runner.execute(client, None)
+            except RequestFailed as error:
+                if isinstance(error, OutcomeUnknown):
+                    warn(f"if it was applied, `{undo}` takes it back")
+                elif plan.is_atomic and error.code is Code.BADARGUMENTS and not isinstance(error, StepFailed):
+                    warn(TooLargeForOneRequest(path).reason)  # The leader has a limit of its own.
+                raise typer.Exit(exit_code_for(error)) from None
+            finally:
+                if runner.applied:
+                    runner.say(f"`{undo}` takes it back.")
+
+    with reporting_history_errors(options, path):
+        if find_local_kind(directory) != "directory":  # A deploy would drop the ACLs of an export or a backup.
+            advice = "`trioquorum import` restores an export, and `trioquorum export --backup` reads a backup"
+            raise ConfigError(f"{directory} is not a directory of values; {advice}")
+        files = read_source(Source(options, path, directory)).znodes
+        run_with_client(options, run)

@@ -1,0 +1,174 @@
+"""The command ``diff``: compare two subtrees, wherever they are stored."""
+
+import difflib
+import io
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+from msgspec.structs import replace
+
+from trioquorum.bulk.deploy import find_locks
+from trioquorum.bulk.types import TargetZnode, acl_entries
+from trioquorum.cli import znodes
+from trioquorum.cli.at_option import DataDir, DataLogDir
+from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.past import reporting_history_errors, warn
+from trioquorum.cli.request_errors import ClientExit, exit_with
+from trioquorum.cli.shared import WHEN, counted, print_json
+from trioquorum.cli.sources import Source, Subtree, find_local_kind, read_source
+from trioquorum.errors import ConfigError, RequestFailed
+from trioquorum.offline.json_format import Json, describe_acl, describe_data
+from trioquorum.tree.paths import ROOT, parent_of
+
+LOCAL_PREFIX: Final = "file:"
+
+
+def diff(
+    options: ConnectionOptions,
+    first: Annotated[str, typer.Argument(metavar="A", help="A znode, directory, exported file or backup.")],
+    second: Annotated[str, typer.Argument(metavar="B", help="The same, for the other side.")],
+    with_acls: Annotated[bool, typer.Option("--with-acls", help="Also compare the ACLs.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one difference per line.")] = False,
+    at: Annotated[str | None, typer.Option(metavar="WHEN", help=f"Read the first znode as it was at {WHEN}.")] = None,
+    other_at: Annotated[str | None, typer.Option(metavar="WHEN", help="If both are znodes: the time for B.")] = None,
+    other_ensemble: Annotated[
+        str | None, typer.Option(metavar="HOSTS|FILE", help="If both are znodes: the ensemble of B.")
+    ] = None,
+    other_auth_file: Annotated[Path | None, typer.Option(help="The logins for --other-ensemble.")] = None,
+    subtree: Annotated[
+        str | None, typer.Option(metavar="PATH", help="The znode of a backup to compare [default: the other side's].")
+    ] = None,
+    data_dir: DataDir = None,
+    log_dir: DataLogDir = None,
+) -> None:
+    """Compare two subtrees: live or past, on one ensemble or two, or in a directory, an export or a backup.
+
+    An argument that begins with / is a znode. Anything else is a local path; write an absolute one as file:/etc/app.
+    Ephemeral znodes and locks are not compared. The other ensemble gets the same TLS options, but neither the logins
+    nor the admin token of the first.
+
+    The exit code is 0 if the subtrees are equal, and 9 if they differ. It is 6 if a znode could not be compared,
+    because you may not read it.
+    """
+    with reporting_history_errors(options, first):
+        sources = [_parse_source(options, first, second, subtree), _parse_source(options, second, first, subtree)]
+        live = [side for side, source in enumerate(sources) if source.local is None]
+        if (other_at or other_ensemble) and len(live) < 2:
+            raise ConfigError("--other-at and --other-ensemble need two znodes; for one, use --at and --ensemble")
+        if other_auth_file and not other_ensemble:
+            raise ConfigError("--other-auth-file needs --other-ensemble")
+        if subtree and not any(each.local and find_local_kind(each.local) == "backup" for each in sources):
+            raise ConfigError("--subtree selects a part of a backup, but neither argument is one")
+        if other_ensemble:
+            tls = {name: getattr(options, name) for name in ("tls_authority", "tls_certificate", "tls_key")}
+            other = ConnectionOptions(other_ensemble, auth_file=other_auth_file, wait_s=options.wait_s, **tls)
+            sources[1] = replace(sources[1], options=other, at=other_at)
+        elif other_at:
+            sources[1] = replace(sources[1], at=other_at, data_dir=data_dir, log_dir=log_dir)
+        if at or sources[1].data_dir is None:
+            side = min(live, default=0)
+            sources[side] = replace(sources[side], at=at, data_dir=data_dir, log_dir=log_dir)
+    old, new = (_read_relative(source, acls=with_acls) for source in sources)
+    changes = set()
+    for difference in compare(old, new, acls=with_acls):
+        changes.add(difference["change"])
+        if as_json:
+            print_json(difference)
+        else:
+            _print_difference(difference, first, second)
+    if "unreadable" in changes or old.hidden or new.hidden:
+        exit_with(ClientExit.NOT_ALLOWED, "some znodes could not be compared; --auth-file gives your identity")
+    if changes:
+        raise typer.Exit(ClientExit.DIFFERENT)
+
+
+def _parse_source(options: ConnectionOptions, word: str, other_word: str, subtree: str | None) -> Source:
+    if word.startswith("/"):
+        return Source(options, word)
+    local = Path(word.removeprefix(LOCAL_PREFIX))
+    if find_local_kind(local) != "backup":
+        return Source(options, ROOT, local)
+    if subtree is None and not other_word.startswith("/"):
+        raise ConfigError(f"{local} is a backup; specify the znode to compare with --subtree")
+    return Source(options, subtree or other_word, local)
+
+
+def _read_relative(source: Source, *, acls: bool) -> Subtree:
+    """Read a subtree, and key its znodes by their path relative to its top, which becomes ``/``."""
+    with reporting_history_errors(source.options, source.path):
+        try:
+            found = read_source(source, acls=acls)
+        except RequestFailed:
+            if source.path != ROOT and os.path.lexists(source.path):
+                warn(f"{source.path} was taken for a znode; the local path is {LOCAL_PREFIX}{source.path}")
+            raise
+    start = len(source.path.rstrip("/"))
+    nodes = {path[start:] or ROOT: node for path, node in found.znodes.items()}
+    return replace(found, znodes=nodes, unreadable={path[start:] or ROOT for path in found.unreadable})
+
+
+def compare(old: Subtree, new: Subtree, *, acls: bool) -> Iterator[Json]:
+    """Yield the differences in path order. An unreadable znode is reported once, for its whole subtree."""
+    before, after = _without_locks(old, new), _without_locks(new, old)
+    unreadable = old.unreadable | new.unreadable
+    sealed: set[str] = set()
+    for path in sorted({*before, *after, *unreadable}):
+        one, other = before.get(path), after.get(path)
+        if parent_of(path) in sealed:
+            sealed.add(path)
+        elif path in unreadable:
+            sealed.add(path)
+            yield {"path": path, "change": "unreadable", "why": "you may not read it"}
+        elif (one is None and old.hidden) or (other is None and new.hidden):
+            yield {"path": path, "change": "unreadable", "why": "it was either missing or hidden from you"}
+        elif one is None or other is None:
+            yield {"path": path, "change": "added" if other else "removed", "diff": _diff_values(one, other)}
+        else:
+            if (one.data or b"") != (other.data or b""):
+                yield {"path": path, "change": "changed", "diff": _diff_values(one, other)}
+            if acls and not (one.acl and other.acl):
+                yield {"path": path, "change": "unreadable", "why": "the password hashes of its ACL are hidden"}
+            elif acls and acl_entries(one.acl or ()) != acl_entries(other.acl or ()):
+                lines = [[f"{entry}\n" for entry in sorted(describe_acl(each.acl) or ())] for each in (one, other)]
+                yield {"path": path, "change": "acl", "diff": _diff_lines(*lines)}
+
+
+def _without_locks(subtree: Subtree, other: Subtree) -> dict[str, TargetZnode]:
+    """Return the znodes without ephemerals, and without the locks that ``other`` lacks, which no deploy prunes."""
+    nodes = subtree.znodes
+    ephemerals = {path for path, node in nodes.items() if node.kind == "ephemeral"}
+    ignored = ephemerals | (find_locks(nodes, ephemerals) - other.znodes.keys())
+    if ignored:
+        warn(f"not compared, because of ephemerals and locks: {counted(len(ignored), 'znode')}")
+    return {path: node for path, node in nodes.items() if path not in ignored}
+
+
+def _diff_values(old: TargetZnode | None, new: TargetZnode | None) -> list[str]:
+    values = [(node and node.data) or b"" for node in (old, new)]
+    texts = [describe_data(value).get("data") for value in values]
+    if None in texts:
+        return [f"Binary values differ: {len(values[0]):,} and {len(values[1]):,} bytes"]
+    return _diff_lines(*(io.StringIO(text, newline="\n").readlines() for text in texts))
+
+
+def _diff_lines(old: list[str], new: list[str]) -> list[str]:
+    """Return the hunks of a unified diff, without line ends."""
+    lines = []
+    for line in list(difflib.unified_diff(old, new))[2:]:
+        lines += [line[:-1]] if line.endswith("\n") else [line, "\\ No newline at end of file"]
+    return lines
+
+
+def _print_difference(difference: Json, first: str, second: str) -> None:
+    change, path = difference["change"], difference["path"]
+    old, new = (word if path == ROOT else word.rstrip("/") + path for word in (first, second))
+    if change == "unreadable":
+        znodes.print_text(f"Cannot compare {old} and {new}: {difference['why']}")
+        return
+    suffix = " (ACL)" if change == "acl" else ""
+    header = [f"--- {'/dev/null' if change == 'added' else old}", f"+++ {'/dev/null' if change == 'removed' else new}"]
+    for line in (*(each + suffix for each in header), *difference["diff"]):
+        znodes.print_text(line)
