@@ -219,9 +219,8 @@ def connect_tcp(
     learns of servers that join or leave later, if the ensemble's configuration uses the same addresses as ``hosts``.
     If DNS withdraws the address at which the session began, the client reconnects once a new address has answered.
 
-    When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new session,
-    unless your program has created ephemeral znodes without a recipe. Credentials, caches and persistent watches carry
-    over.
+    When the session expires, its locks and ephemeral znodes are gone. By default, the client starts a new one, unless
+    your program has created ephemeral znodes without a recipe. Credentials, caches and persistent watches carry over.
 
     Args:
         hosts: The connect string, ``host:port,host:port/chroot``. The default port is 2181, and IPv6 addresses are
