@@ -16,6 +16,8 @@ import trio
 from trioquorum.portable import LINUX, WINDOWS
 from trioquorum.portable.processes import LISTENERS
 
+HOSTS_FILE: Final = os.path.expandvars(r"%SystemRoot%\System32\drivers\etc\hosts") if WINDOWS else "/etc/hosts"
+
 # Polling
 
 ASYNCIO_LACKS_READINESS: Final = WINDOWS
