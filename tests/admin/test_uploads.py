@@ -1,7 +1,6 @@
 """An upload to ``/commands/restore`` that fails changes nothing, keeps no memory, and does not delay the next one."""
 
 import gzip
-import json
 import tracemalloc
 from itertools import product
 
@@ -13,6 +12,8 @@ from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import NotRestored
 from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.data_tree import DataTree
+from trioquorum.wire.zxid import zxid_epoch
+from trioquorum.zab.restores import EPOCHS_AHEAD
 
 
 def snapshot(mebibytes=0, zxid=1):
@@ -74,12 +75,15 @@ async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
-@pytest.mark.parametrize(("zxid", "warns"), [(1, False), (0x5_0000_0002, True)])
-async def test_snapshot_ahead_of_the_ensemble_gives_a_warning(peers, zxid, warns, autojump_clock, caplog):
+@pytest.mark.parametrize("zxid", [1, 0x5_0000_0002])
+async def test_zxids_after_an_upload_exceed_those_of_the_snapshots_ensemble(peers, zxid, autojump_clock):
+    """That ensemble may have continued after the snapshot, so its later epochs have issued fencing tokens too."""
     async with open_site(peers) as site:
         async with site.ensemble.client() as client:
             await client.create("/before")
-        status, reply = await site.upload(snapshot(zxid=zxid))
-    warning = json.loads(reply).get("warning", "")
-    assert (status, "fencing tokens" in warning, "`trioquorum restore`" in warning) == (200, warns, warns)
-    assert [each for each in caplog.messages if "fencing" in each] == [warning] * warns
+        status, _ = await site.upload(snapshot(zxid=zxid))
+        await site.ensemble.wait_serving()
+        async with site.ensemble.client() as client:
+            after = await client.set("/uploaded-0", b"")
+    assert status == 200
+    assert zxid_epoch(after.mzxid) > zxid_epoch(zxid) + EPOCHS_AHEAD

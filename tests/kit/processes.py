@@ -77,6 +77,8 @@ class Ensemble(ServerGroup[Server], Served):
 
     def start(self, *ids: int, options: Sequence[str] = ()) -> Self:
         """Start peers (all by default), with more ``options`` of serve."""
+        if self.is_partial_first_start(ids) and "founding_wait_ms" not in (text := self.config.read_text()):
+            self.config.write_text(text.replace("[ensemble]\n", "[ensemble]\nfounding_wait_ms = 0\n"))
         for i in ids or self.ids:
             own = ("--id", i, "--peers", self.config, "--data-dir", self.data_dir(i), "--log-json")
             self.servers[i].launch(serve_command(*own, *options, program=self.program(i)))

@@ -24,7 +24,7 @@ def test_zookeeper_server_ends_the_wait_as_the_last_empty_voter_and_as_the_survi
         assert not any(map(ensemble.mode, ours))
         ensemble.start(java).wait_serving()
 
-    with MixedEnsemble(tmp_path, kinds) as ensemble:
+    with MixedEnsemble(tmp_path, kinds, ["trioquorum.founding_wait_ms=-1"]) as ensemble:
         start_zookeeper_last()
         client = ensemble.client(java)
         client.create("/kept")

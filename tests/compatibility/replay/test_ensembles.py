@@ -46,7 +46,7 @@ class Servers:
             for role in ("participant", "observer")
             for i in settings[role]
         ]
-        lines = [*settings["lines"], *members]
+        lines = [*settings["lines"], *members, "trioquorum.founding_wait_ms=0"]  # Some recordings start only a quorum.
         self._servers = {
             i: Zookeeper(
                 "ours",
