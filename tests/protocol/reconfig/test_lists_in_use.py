@@ -1,5 +1,7 @@
 """A given-up list is adopted only if the restored ensemble still uses it (quorum-protocol §19)."""
 
+from itertools import product
+
 import pytest
 import trio
 from msgspec import structs
@@ -7,7 +9,7 @@ from msgspec import structs
 from tests.protocol.reconfig.fleet import WALL_OFFSET_MS, open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
-from trioquorum.events import LinkRefused
+from trioquorum.events import LinkRefused, VotersWithoutData
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.tools.backup import restoring
@@ -34,6 +36,15 @@ async def restore_on(fleet, *ids):
     for sid in ids:
         fleet.machine(sid).disk = MemoryDisk(files)
     fleet.distribute()
+
+
+async def follow_the_advice_about_lists(fleet):
+    """Restart the restored servers 1 and 2, which wait because they have seen another list."""
+    assert not any(fleet.machine(sid).established for sid in (1, 2))
+    waits = [it.event for it in fleet.ensemble.trace if isinstance(it.event, VotersWithoutData)]
+    assert "lists differ" in waits[-1].reason
+    await fleet.stop(1, 2)
+    await fleet.start(1, 2)
 
 
 async def start_in_turn(fleet, *groups):
@@ -120,6 +131,9 @@ async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, ha
         await start_in_turn(fleet, (3,), (1, 2))
         assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
         await fleet.stop(3)
+        if not has_served:
+            await fleet.ensemble.stop(former[0].id)
+            await follow_the_advice_about_lists(fleet)
         await fleet.write()
 
 
@@ -159,6 +173,8 @@ async def test_list_of_a_member_from_an_earlier_restore_is_ignored(
         await trio.sleep(90)
         assert [len(fleet.machine(sid).configs[0].voters) for sid in (1, 2, 3)] == [3, 3, 5]
         await fleet.stop(3)
+        if not has_served:
+            await follow_the_advice_about_lists(fleet)
         await fleet.write()
 
 
@@ -176,7 +192,10 @@ async def test_two_leaders_are_logged_with_a_remedy_that_works(order, reconfig_e
         fleet.give_up_reconfigurations()
         fleet.distribute(1, 2, listed=entries[:3])
         assert not find_reporters(fleet)
+        for one, other in product((1, 2), (3, 4, 5)):  # Restored servers that see another list would wait.
+            fleet.ensemble.network.cut(fleet.machine(one).node, fleet.machine(other).node)
         await start_in_turn(fleet, *order)
+        fleet.ensemble.network.heal_all()
         await trio.sleep(60)
         assert find_reporters(fleet) >= {1, 2, 3}
         await fleet.stop(1, 2)

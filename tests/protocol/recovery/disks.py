@@ -33,7 +33,7 @@ class Disk(NamedTuple):
     holds: int
 
 
-def own_disk(sid, files):
+def own_disk(sid, files, kind=MemoryDisk):
     """Return a disk with ``files`` as if server ``sid`` had written them. Otherwise they would count as a copy."""
     try:
         origin = msgspec.json.decode(files.get("origin", b"{}"), type=dict)
@@ -41,7 +41,7 @@ def own_disk(sid, files):
         origin = {}
     if origin.get("server", -1) not in (-1, sid):
         files = files | {"origin": msgspec.json.encode(origin | {"server": sid})}
-    return MemoryDisk(files)
+    return kind(files)
 
 
 class SlowSnapshots(MemoryDisk):

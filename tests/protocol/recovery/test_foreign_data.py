@@ -9,6 +9,7 @@ from tests.protocol.recovery.disks import (
     disk_states,
     files_in,
     files_of,
+    own_disk,
     unchecked_ensemble,
     without,
     without_newest,
@@ -73,8 +74,8 @@ def test_newer_files_of_another_ensemble_on_one_member_do_not_replace_the_data(k
     async def scenario(ensemble):
         await ensemble.stop()
         for peer in ensemble.peers.values():
-            peer.disk = MemoryDisk(own)
-        ensemble.peers[1].disk = MemoryDisk((without(own, LOG, SNAPSHOT) if copied_in else own) | stray)
+            peer.disk = own_disk(peer.id, own)
+        ensemble.peers[1].disk = own_disk(1, (without(own, LOG, SNAPSHOT) if copied_in else own) | stray)
         ensemble.peers[1].disk.copied_in = copied_in
         await ensemble.start()
         await ensemble.wait_serving(2, 3)
@@ -94,7 +95,7 @@ def test_copied_files_of_another_ensemble_are_replaced_if_the_leader_is_further(
             await trio.sleep(3)
             await ensemble.stop(1)
             side_files = without(files_of(ensemble.peers[1]), LOG, SNAPSHOT)
-            ensemble.peers[1].disk = MemoryDisk(side_files | stray)
+            ensemble.peers[1].disk = own_disk(1, side_files | stray)
             ensemble.peers[1].disk.copied_in = True
             async with ensemble.client(2) as client:
                 for number in range(40):
