@@ -27,6 +27,10 @@ write_jaas_file() (
         if [ "$(grep -c '' "$file")" != 1 ] || grep -qF '${' "$file"; then
             refuse "passwords.secret: the password of $name must be one line without \${; choose another"
         fi
+        # An auth file cannot hold such a password, because its lines are stripped.
+        if grep -q '[[:blank:]]$' "$file"; then
+            refuse "passwords.secret: the password of $name ends with a space; remove it"
+        fi
         case $name in
         # In a basic-auth Secret, this key would become a user whose password is the real user's name.
         username) refuse "passwords.secret has the key username; name each key after its user instead" ;;
