@@ -29,9 +29,11 @@ class Scene:
         self.network, self.server = network, server
         self.started = []
         self.tries_several = trio.Event()
+        self._has_ticket = False
 
     def sent(self, core, request):
-        if request.op == Op.MULTI:
+        self._has_ticket |= request.op == Op.CREATE
+        if request.op == Op.MULTI and self._has_ticket:
             self.tries_several.set()
 
     def saw(self, core, effect):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import anyio
@@ -18,7 +18,7 @@ from trioquorum.client.leases.lease_keeper import LeaseKeeper
 from trioquorum.client.leases.record import lift_refusals
 from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
-from trioquorum.errors import RequestFailed
+from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Op
 
 CLOSE_TIMEOUT_MS = 1_000  # how long a close or release waits for an unresponsive server
@@ -34,6 +34,8 @@ class Lifecycle:
         self._lease_keeper = lease_keeper
         self.closing = False
         """True once the client is being closed; nothing new can be acquired."""
+        self.close_began = anyio.Event()
+        """Set when closing begins, for a release that is waiting in the background."""
         self.closed_by: int | None = None
         """The id of the task that first asked to close the client."""
         self.grace_ends_at = math.inf
@@ -44,7 +46,7 @@ class Lifecycle:
         """Set once ``run`` accepts background tasks, and once it has returned."""
         self._session = session
         self._tasks: Background | None = None
-        self._releases: set[anyio.Event] = set()
+        self._releases: dict[anyio.Event, None] = {}
         self._wakeup = anyio.Event()  # set by ``leave`` or ``on_cancelled``
 
     async def run(self) -> None:
@@ -90,8 +92,8 @@ class Lifecycle:
             await self._wait_for_holders()
             with anyio.CancelScope(deadline=self._release_deadline):
                 await anyio.lowlevel.checkpoint()
-                for given_back in tuple(self._releases):
-                    await given_back.wait()
+                while self._releases:  # A block of ``delaying_close`` can start a release as it ends.
+                    await next(iter(self._releases)).wait()
             with anyio.CancelScope(deadline=self._release_deadline), suppress(RequestFailed):  # It may have ended.
                 await self._session.request(Op.CLOSE_SESSION, b"", nothing)
             self._fail_requests()
@@ -118,6 +120,7 @@ class Lifecycle:
         """Cancel every block that holds something, and wait until its code has stopped, before its znode is deleted."""
         lease, keeper = self._session.lease, self._lease_keeper
         self.closing, self.grace_ends_at = True, anyio.current_time() + CLOSE_GRACE_FRACTION * lease.timeout_s
+        self.close_began.set()
         lease.lose_holds(CLOSED)
         warn_at = anyio.current_time() + CLOSE_TIMEOUT_MS / 1000
         while not all(hold.orphaned() for hold in lease.holds):
@@ -174,15 +177,31 @@ class Lifecycle:
             except RequestFailed as error:
                 on_failure(error)
             finally:
-                self._releases.discard(done)
+                del self._releases[done]
                 done.set()
 
         if self._tasks is None:
             done.set()  # Closing the session deleted its ephemeral znodes.
         else:
-            self._releases.add(done)
+            self._releases[done] = None
             self._tasks.start_soon(release)
         return done
+
+    @contextmanager
+    def delaying_close(self) -> Iterator[None]:
+        """Let closing wait for the block as for a release, because the block makes a write that it may have to undo.
+
+        Raises:
+            RequestFailed: SESSIONEXPIRED: the client is already being closed.
+        """
+        if self.closing:
+            raise RequestFailed(Code.SESSIONEXPIRED, "", CLOSED)
+        self._releases[done := anyio.Event()] = None
+        try:
+            yield
+        finally:
+            del self._releases[done]
+            done.set()
 
     def go_on(self, work: Callable[[], Coroutine[Any, Any, object]]) -> bool:
         """Run ``work`` in a background task until the session is closed; return False if it is closed already."""

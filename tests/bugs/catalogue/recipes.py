@@ -97,14 +97,32 @@ semaphore_has_no_lock_and_no_recount = Bug(  # Either safeguard alone keeps the 
 )
 
 consumer_takes_an_entry_that_another_claimed = Bug(
-    edit("client.recipes.queues:_Claim.acquire", "return self._owned", "return True"),
+    edit("client.recipes.queue_claims:EntryClaim.acquire", "return self._owned", "return True"),
     edit(
         "client.recipes.queues:Queue._try_claim",
-        "return await place_at(",
-        "path = await claim.session.create(f'{path}-', ephemeral=True, sequence=True)",
-        "return await place_at(",
+        "place_at(claim.session, claim.path)",
+        "place_at(claim.session, await claim.session.create(f'{claim.path}-', ephemeral=True, sequence=True))",
     ),
     scenario("queue"),
+)
+
+crashed_job_is_delivered_without_limit = Bug(
+    edit("client.recipes.queues:Queue._try_claim", "count > self._max_deliveries", "False"),
+    Simulator("no job is delivered beyond its limit", workloads=("jobs",), seeds=6, safety_s=30.0),
+)
+
+dead_letter_is_written_after_its_entry_is_deleted = Bug(
+    edit(
+        "client.recipes.dead_letters:move_to_dead_letters",
+        "batch.delete(claim.entry_path).create(",
+        "await session.delete(claim.entry_path); batch.create(",
+    ),
+    Simulator("no job is lost", workloads=("jobs",), seeds=4, safety_s=20.0),
+)
+
+member_ignores_the_lists_of_the_others = Bug(
+    edit("client.recipes.partitions:_Assigner._assign", "len(lists) < len(members)", "True"),
+    Simulator("every listed item has an owner once the faults end", workloads=("shards",), seeds=6, safety_s=10.0),
 )
 
 counter_adds_again_after_a_lost_reply = Bug(

@@ -85,7 +85,7 @@ EXAMPLES = {
     "election": Example("leader.py", "leader.py one", "with contextlib.suppress(Conn", True, "/leader"),
     "scheduled": Example("scheduled.py", "scheduled.py", 'print("reporting', False, "/scheduler"),
     "beat": Example("beat.py", "beat.py", "delay = ", True, "/beat"),
-    "queue": Example("consumer.py", "consumer.py", "client.retry(client.set", True, "", send_job),
+    "queue": Example("consumer.py", "consumer.py", "client.retry(client.set", False, "", send_job),
     "shards": Example("shards.py", "shards.py one", "time.sleep(", True, "/shards/party"),
     "settings": Example("settings.py", "settings.py", 'print("limit', False, "", change_settings),
     "discovery": Example("register.py", "register.py 10.0.0.1:8000", "time.sleep(", True, "/services/api"),

@@ -148,6 +148,11 @@ class QueueIndex:
             heapq.heappush(self._heap, sort_key(name))
 
 
+def is_long(unclaimed: int) -> bool:
+    """Return whether a queue with this many unclaimed entries needs an index."""
+    return unclaimed >= BACKLOG_MIN
+
+
 def sort_key(name: str) -> tuple[int, int, str]:
     """Order entries by priority and sequence number. After 2³¹ entries the numbers are negative, or all equal."""
     priority, suffix = _PRIORITY.match(name), SEQUENCE_SUFFIX.search(name)

@@ -8,6 +8,7 @@ from trioquorum.simulator.workloads.base import Workload, WorkloadContext
 from trioquorum.simulator.workloads.contention import Contention
 from trioquorum.simulator.workloads.fencing import Fencing
 from trioquorum.simulator.workloads.holding import Holding
+from trioquorum.simulator.workloads.jobs import Jobs
 from trioquorum.simulator.workloads.mixed import Mixed, Narrow, Secrets
 from trioquorum.simulator.workloads.pipelining import Pipelining
 from trioquorum.simulator.workloads.quotas import Quotas
@@ -15,6 +16,7 @@ from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Wa
 from trioquorum.simulator.workloads.reconfig import Reconfig
 from trioquorum.simulator.workloads.register import Bank, LargeMulti, Readers, Register
 from trioquorum.simulator.workloads.resuming import Resuming
+from trioquorum.simulator.workloads.shards import Shards
 from trioquorum.simulator.workloads.sharing import Sharing
 
 WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -36,6 +38,8 @@ _EXTRA_WORKLOADS: Final = (
     Pipelining,
     Holding,
     Fencing,
+    Jobs,
+    Shards,
 )
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -51,6 +55,7 @@ __all__ = [
     "Ephemerals",
     "Fencing",
     "Holding",
+    "Jobs",
     "LargeMulti",
     "Lock",
     "Mixed",
@@ -63,6 +68,7 @@ __all__ = [
     "Register",
     "Resuming",
     "Secrets",
+    "Shards",
     "Sharing",
     "Watching",
     "Workload",

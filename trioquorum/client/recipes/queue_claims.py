@@ -1,0 +1,161 @@
+"""A consumer's claim on a queue entry, and the entry's count of deliveries.
+
+The count is kept in the entry's own Stat, so that it needs no znode that a consumer of another library would leave
+behind, and the read of the entry's data returns it. The transaction that claims an entry also creates and deletes a
+child of it, which adds 2 to its ``cversion``. To cancel that delivery, the transaction that releases the claim writes
+the entry's data again, which adds 1 to its ``version``.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+from trioquorum.client.client import Client
+from trioquorum.client.failures import Backoff
+from trioquorum.client.recipes.retry import remove, retry_call
+from trioquorum.client.tasks import task_group
+from trioquorum.client.transaction import Transaction
+from trioquorum.errors import Code, LocalProtocolError, RequestFailed, TransactionFailed
+from trioquorum.wire.records import Stat
+
+
+def count_deliveries(entry: Stat) -> int:
+    """Return the deliveries of a claimed entry, including the present one."""
+    return max(1, entry.cversion // 2 - entry.version)
+
+
+class EntryClaim:
+    """The claim on an entry of the queue at ``queue``: an ephemeral znode whose data is unique to one consumer task."""
+
+    def __init__(self, session: Client, queue: str) -> None:
+        self.session = session
+        self.queue = queue
+        self.name = ""
+        """The name of the entry that was claimed or tried last."""
+        self.distrusts_index = False
+        """True once an index has had no entry for this consumer, which then lists the entries to ensure progress."""
+        self._data = session.unique_name().encode()
+        self._owned: bool | None = False  # None while a create or delete may be in flight
+        self._candidates: list[str] = []  # the entries whose claims may be this consumer's
+
+    @property
+    def path(self) -> str:
+        """The path of the claim's znode."""
+        return self._claim_path(self.name)
+
+    @property
+    def entry_path(self) -> str:
+        """The path of the claimed entry."""
+        return f"{self.queue}/entries/{self.name}"
+
+    def _claim_path(self, name: str) -> str:
+        return f"{self.queue}/taken/{name}"
+
+    def _add_claim(self, batch: Transaction, name: str) -> Transaction:
+        """Add the operations that claim an entry and count its delivery. They fail if it is claimed or gone."""
+        marker = f"{self.queue}/entries/{name}/delivery"
+        return batch.create(self._claim_path(name), self._data, ephemeral=True).create(marker).delete(marker)
+
+    async def acquire(self, names: list[str]) -> bool:
+        """Try to claim the first unclaimed one of the entries ``names``; return whether this consumer has one."""
+        self.name, self._candidates, self._owned = names[0], list(names), None
+        if len(names) > 1:
+            return await self._acquire_first(names)
+        claim = self._add_claim(self.session.transaction(), self.name)
+        try:
+            results = await retry_call(claim.commit, Code.NODEEXISTS, Code.NONODE)
+        except TransactionFailed as error:
+            raise RequestFailed(error.code, error.path, error.reason) from None
+        self._owned = results is not None or await self._owns_node()
+        return self._owned
+
+    async def _acquire_first(self, names: list[str]) -> bool:
+        """Send one transaction per entry without waiting. Each also deletes the ticket, so at most one succeeds."""
+        await retry_call(partial(self.session.create, self._ticket, ephemeral=True), Code.NODEEXISTS, Code.NONODE)
+        unsent = iter(names)
+
+        async def try_next() -> None:
+            name = next(unsent)  # Tasks may start in any order.
+            try:
+                await self._add_claim(self.session.transaction().delete(self._ticket), name).commit()
+            except TransactionFailed:
+                self._candidates.remove(name)
+            except RequestFailed:
+                tasks.cancel_scope.cancel()  # Otherwise a later entry could be claimed first, on the next connection.
+
+        async with task_group() as tasks:
+            for _ in names:
+                tasks.start_soon(try_next)
+        return await self._resolve_outcome()
+
+    @property
+    def _ticket(self) -> str:
+        return f"{self.path}-{self._data.decode()}"
+
+    async def _resolve_outcome(self) -> bool:
+        # A read may overtake a write in flight. Another write cannot, even if there is no ticket to delete.
+        await remove(self.session, self._ticket)
+        self._owned = await self._owns_node()
+        return self._owned
+
+    async def _owns_node(self) -> bool:
+        for name in self._candidates:
+            found = await retry_call(
+                partial(self.session.get, self._claim_path(name)), Code.NONODE, Code.SESSIONEXPIRED
+            )
+            if found is not None and found[0] == self._data:
+                self.name = name
+                return True
+        return False
+
+    def distrust(self) -> None:
+        """Make a release verify the claim first, because another consumer's may have replaced it."""
+        if self.name:
+            self._owned = None
+
+    async def try_consume(self) -> bool:
+        """Delete the entry and the claim in one request, without retrying; return whether that was confirmed."""
+        self._owned = None
+        with suppress(RequestFailed):
+            await self.session.transaction().delete(self.entry_path).delete(self.path).commit()
+            self._owned = False
+        return self._owned is not None
+
+    async def release(self, add_writes: Callable[[Transaction], Awaitable[object]] | None = None) -> None:
+        """Delete the claim if this consumer owns it, atomically with the writes that ``add_writes`` adds.
+
+        Those writes are dropped if a znode that they need is gone.
+        """
+        backoff = Backoff()
+        while True:
+            if self._owned is None:
+                await self._resolve_outcome()
+            if not self._owned:
+                return
+            self._owned = None
+            try:
+                if add_writes is None:
+                    await self.session.delete(self.path)
+                else:
+                    await add_writes(batch := self.session.transaction())
+                    await batch.delete(self.path).commit()
+            except RequestFailed as error:
+                if error.code is Code.NONODE and add_writes is not None:
+                    add_writes = None
+                    continue
+                if error.code not in (Code.NONODE, Code.SESSIONEXPIRED):
+                    await backoff.wait_or_raise(error)
+                    continue
+            self._owned = False
+
+    async def release_uncounted(self) -> None:
+        """Release the claim, and cancel its delivery. If the servers refuse that write, the delivery stays counted."""
+
+        async def cancel_delivery(batch: Transaction) -> None:
+            data, stat = await self.session.get(self.entry_path)
+            batch.set(self.entry_path, data, stat.version)
+
+        try:
+            await self.release(cancel_delivery)
+        except (RequestFailed, LocalProtocolError):
+            await self.release()
