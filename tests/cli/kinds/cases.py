@@ -142,14 +142,19 @@ def run_quota(site):
     site.expect("quota", f"{site.kind.chroot}/app", says="777", ensemble=site.hosts)
 
 
+def accept_unknown_types(site):
+    """Return the option that a command needs if it may connect to ZooKeeper, which does not reveal znode types."""
+    return ["--no-types"] if site.kind.zookeepers else []
+
+
 @case("export")
 def run_export(site):
-    site.expect("export", "/app", says="/child")
+    site.expect("export", "/app", *accept_unknown_types(site), says="/child")
 
 
 @case("import")
 def run_import(site):
-    site.expect("export", "/app", site.folder / "export.json")
+    site.expect("export", "/app", site.folder / "export.json", *accept_unknown_types(site))
     site.expect("import", site.folder / "export.json", "--to", "/imported")
     site.expect("get", "/imported/child", says="value")
 
@@ -173,14 +178,14 @@ def run_diff(site):
 
 @case("copy")
 def run_copy(site):
-    site.expect("copy", "/app", "/copied", *["--no-types"] * bool(site.kind.zookeepers))
+    site.expect("copy", "/app", "/copied", *accept_unknown_types(site))
     site.expect("get", "/copied/child", says="value")
 
 
 @case("move")
 def run_move(site):
     site.expect("create", "/unmoved/child", "value", "--parents")
-    site.expect("move", "/unmoved", "/moved", *["--no-types"] * bool(site.kind.zookeepers))
+    site.expect("move", "/unmoved", "/moved", *accept_unknown_types(site))
     site.expect("get", "/moved/child", says="value")
     site.expect("stat", "/unmoved", code=5)
 
