@@ -117,7 +117,7 @@ dead_letter_is_written_after_its_entry_is_deleted = Bug(
         "batch.delete(claim.entry_path).create(",
         "await session.delete(claim.entry_path); batch.create(",
     ),
-    Simulator("no job is lost", workloads=("jobs",), seeds=4, safety_s=20.0),
+    Simulator("a job is in exactly one place", workloads=("jobs",), seeds=4, safety_s=20.0),
 )
 
 member_ignores_the_lists_of_the_others = Bug(

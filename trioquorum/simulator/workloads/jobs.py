@@ -29,6 +29,8 @@ TIMEOUT_MS: Final = 4_000
 STEP_TIMEOUT_S: Final = 10.0
 CONSUME_S_MAX: Final = 2.0
 
+ONE_PLACE: Final = "a job is in exactly one place until it is finished or discarded"
+
 FAILING_SHARE: Final = 0.4
 CRASH_SHARE: Final = 0.15
 """Fraction of the deliveries of a failing job in which its consumer is cut off until it loses the job."""
@@ -123,9 +125,9 @@ class Jobs(Workload):
                 changed.add(jobs[path])
             for job in sorted(changed):
                 facts = {"job": job, "zxid": txn.header.zxid}
-                invariant(copies[job] <= 1 and job not in vanished, "no job is duplicated", **facts)
+                invariant(copies[job] <= 1 and job not in vanished, ONE_PLACE, **facts)
                 if not copies[job]:
-                    invariant(job in self._may_vanish or job not in self._acknowledged, "no job is lost", **facts)
+                    invariant(job in self._may_vanish or job not in self._acknowledged, ONE_PLACE, **facts)
                     vanished.add(job)
         missing = sorted(self._acknowledged - copies.keys())
-        invariant(not missing, "no job is lost", never_stored=missing[:3])
+        invariant(not missing, ONE_PLACE, never_stored=missing[:3])
