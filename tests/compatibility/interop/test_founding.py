@@ -39,27 +39,56 @@ def test_zookeeper_server_ends_the_wait_as_the_last_empty_voter_and_as_the_survi
         assert ["/kept" in tree for tree in ensemble.trees()] == [True] * 3
 
 
+def create(ensemble, path, server):
+    client = ensemble.client(server)
+    client.create(path)
+    client.stop()
+    client.close()
+
+
+def leave_last_copy_on_server_3(ensemble):
+    """Stop all servers, so that server 1 lacks the znode ``/new``, and server 2 is empty."""
+    ensemble.start(1, 2, 3).wait_serving()
+    create(ensemble, "/old", 1)
+    ensemble.stop(1)
+    wait_until("a leader", lambda: ensemble.mode(2) and ensemble.mode(3))
+    create(ensemble, "/new", 3)
+    for i in (2, 3):
+        ensemble.stop(i)
+    ensemble.servers[2].wipe()
+    ensemble.servers[2].log.write_text("")
+
+
+def assert_server_2_waits(ensemble, message):
+    wait_until("the wait", lambda: ensemble.mode(2) or message in ensemble.servers[2].output(), 90)
+    assert not ensemble.mode(2)
+
+
+def test_empty_zookeeper_server_founds_no_ensemble_without_a_voter(tmp_path):
+    with MixedEnsemble(tmp_path, {1: "ours", 2: "ours", 3: "java"}) as ensemble:
+        ensemble.start(2, 3)
+        assert_server_2_waits(ensemble, "no time limit")
+        ensemble.start(1).wait_serving()
+
+
+def test_emptied_server_waits_for_a_running_server_that_cannot_lead(tmp_path):
+    with MixedEnsemble(tmp_path, {1: "java", 2: "ours", 3: "ours"}) as ensemble:
+        leave_last_copy_on_server_3(ensemble)
+        line = ensemble.server_lines[3]
+        ensemble.server_lines[3] = line.replace(f":{ensemble.quorum_ports[3]}:", f":{ensemble.ports[3]}:")
+        (tmp_path / "server1/zoo.cfg").unlink()
+        ensemble.start(3)
+        ensemble.become(2, "ours")  # The others now dial a port on which server 3 does not listen at that address.
+        ensemble.become(1, "java")
+        assert_server_2_waits(ensemble, "may exist only on [3]")
+
+
 @pytest.mark.parametrize("holder_returns_empty", [False, True])
 def test_emptied_server_does_not_help_an_outdated_zookeeper_server_to_lead(tmp_path, holder_returns_empty):
-    def create(path, server):
-        client = ensemble.client(server)
-        client.create(path)
-        client.stop()
-        client.close()
-
     with MixedEnsemble(tmp_path, {1: "java", 2: "ours", 3: "ours"}) as ensemble:
-        ensemble.start(1, 2, 3).wait_serving()
-        create("/old", 1)
-        ensemble.stop(1)
-        wait_until("a leader", lambda: ensemble.mode(2) and ensemble.mode(3))
-        create("/new", 3)
-        for i in (2, 3):
-            ensemble.stop(i)
-        ensemble.servers[2].wipe()
-        ensemble.servers[2].log.write_text("")
+        leave_last_copy_on_server_3(ensemble)
         ensemble.start(1, 2)
-        wait_until("the wait", lambda: ensemble.mode(2) or "may exist only on [3]" in ensemble.servers[2].output())
-        assert not ensemble.mode(2)
+        assert_server_2_waits(ensemble, "may exist only on [3]")
         if holder_returns_empty:
             ensemble.servers[3].wipe()
         ensemble.start(3).wait_serving()
