@@ -97,7 +97,7 @@ COMMANDS = {
     "backup d --data-dir good": {Kind.NOTHING},
     "restore d new": {Kind.BACKUP},
     "restore saved d": {Kind.NOTHING},
-    "import d --to new": READABLE,
+    "import d --to new": {Kind.SERVER},
     "import good --to d": {Kind.NOTHING},
     "recover d --dry-run": {Kind.SERVER},
     "recover good d --go": {Kind.SERVER, Kind.NOTHING},

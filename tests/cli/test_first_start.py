@@ -22,7 +22,19 @@ def write_config(directory, kind, sid, ports, line):
     if kind == "zoo.cfg":
         servers = [f"server.{n}=127.0.0.1:{quorum}:{vote};127.0.0.1:{client}" for n, (client, quorum, vote) in ports]
         (directory / "myid").write_text(str(sid))
-        file.write_text("\n".join([f"dataDir={directory}", "tickTime=500", "admin.enableServer=false", line, *servers]))
+        file.write_text(
+            "\n".join(
+                [
+                    f"dataDir={directory}",
+                    "tickTime=500",
+                    "initLimit=10",
+                    "syncLimit=5",
+                    "admin.enableServer=false",
+                    line,
+                    *servers,
+                ]
+            )
+        )
         return ["--config", file]
     table = '[[peer]]\nid = {}\nclient = "{at}:{}"\nquorum = "{at}:{}"\nelection = "{at}:{}"'
     peers = [table.format(n, *each, at="tcp://127.0.0.1") for n, each in ports]

@@ -104,7 +104,7 @@ def test_interactive_shell(terminal):
     screen = terminal.until("blue")
     assert "> get /colour" in screen
     terminal.type("get '/a")
-    terminal.until("trioquorum: No closing quotation")
+    terminal.until("trioquorum: quotes must enclose a whole word")
     terminal.type("get /none")
     terminal.until("trioquorum: there is no znode /none")
     terminal.type("login digest ann:secret")
