@@ -9,7 +9,6 @@ module.exports = [
   "trioquorum/admin/static/model/crash_times.js",
   "trioquorum/admin/static/model/diagnosis.js",
   "trioquorum/admin/static/model/election_cache.js",
-  "trioquorum/admin/static/model/eras.js",
   "trioquorum/admin/static/model/health.js",
   "trioquorum/admin/static/model/log.js",
   "trioquorum/admin/static/model/model.js",

@@ -192,21 +192,21 @@ TERM = {"leader": 3, "epoch": 1}
 
 
 @pytest.mark.parametrize(
-    ("events", "end"),
+    ("events", "ends"),
     [
-        ([(5, 3, "page_paused", {"paused": True})], 5),
-        ([(5, 3, "page_paused", {"paused": True}), (6, 3, "page_paused", {"paused": False})], None),
-        ([(5, 1, "state_changed")], None),
-        ([(5, 1, "state_changed"), (6, 2, "state_changed")], 6),
-        ([(5, 1, "peer_stopped"), (6, 2, "page_paused", {"paused": True})], 6),
-        ([(5, 1, "page_lost"), (6, 2, "page_lost")], None),
-        ([(5, 1, "page_lost"), (6, 3, "learner_left", {"learner": 1}), (7, 2, "state_changed")], 7),
+        ([(5, 3, "page_paused", {"paused": True})], [5]),
+        ([(5, 3, "page_paused", {"paused": True}), (6, 3, "page_paused", {"paused": False})], [5, None]),
+        ([(5, 1, "state_changed")], [None]),
+        ([(5, 1, "state_changed"), (6, 2, "state_changed")], [6]),
+        ([(5, 1, "peer_stopped"), (6, 2, "page_paused", {"paused": True})], [6]),
+        ([(5, 1, "page_lost"), (6, 2, "page_lost")], [None]),
+        ([(5, 1, "page_lost"), (6, 3, "learner_left", {"learner": 1}), (7, 2, "state_changed")], [7]),
     ],
 )
-def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, end):
+def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, ends):
     synced = [(1, 3, "learner_synced", {"learner": learner}) for learner in (1, 2)]
     established = [(2, peer, "established", TERM) for peer in (3, 1, 2)]
-    assert modules.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == [end]
+    assert modules.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == ends
 
 
 def test_peers_are_not_shown_as_failed_while_the_page_connects(blank, running):

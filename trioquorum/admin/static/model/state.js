@@ -1,4 +1,5 @@
 // The state of a peer at a given time, folded from its frames. Pure.
+import { arePartitioned } from "./quorum.js";
 
 /** A zxid or session of a frame as BigInt. */
 export const big = (value) => BigInt(value ?? -1);
@@ -39,6 +40,11 @@ function reached(state, zxid, wall_ms) {
   state.zxid_ms = wall_ms;
 }
 
+function repartition(state, fact, wall_ms) {
+  const groups = sidesAfter(state.groups, fact);
+  if (groups) Object.assign(state, { groups, parted_ms: wall_ms });
+}
+
 const ROLES = { leader: "leading", follower: "following", observer: "observing" };
 
 const FOLDS = new Map(Object.entries({
@@ -67,15 +73,8 @@ const FOLDS = new Map(Object.entries({
     state.paused = fact.paused;
     state.paused_ms = wall_ms;
   },
-  page_partition(state, fact, wall_ms) {
-    state.groups = fact.groups;
-    state.parted_ms = wall_ms;
-  },
-  struck(state, fact, wall_ms) {
-    if (fact.fault === "partition") state.groups = sides(fact.what);
-    else if (fact.fault === "calm") state.groups = [];
-    state.parted_ms = wall_ms;
-  },
+  page_partition: repartition,
+  struck: repartition,
   state_changed(state, fact, wall_ms) {
     state.role = fact.new;
     state.reason = fact.reason;
@@ -163,6 +162,20 @@ export function measure(state, sample) {
   const { sessions, watches, znodes } = sample;
   const { pending_flush_ms = 0, standstill_ms = 0, unreached = [], slow = [], slow_link_ms = 0, refusals = [] } = sample; // not in older recordings
   Object.assign(state, { sessions, watches, znodes, pending_flush_ms, standstill_ms, unreached, slow, slow_link_ms, refusals });
+}
+
+/**
+ * The sides of the network after an event, given the sides before it; null if the event does not concern partitions.
+ * A simulated partition keeps the cuts of earlier ones, so peers share a side if they are cut off from the same peers.
+ */
+export function sidesAfter(before, fact) {
+  if (fact.event === "page_partition") return fact.groups;
+  if (fact.event !== "struck" || !["partition", "calm"].includes(fact.fault)) return null;
+  const added = sides(fact.what);
+  if (!before.length || !added.length) return added;
+  const ids = [...new Set([...before, ...added].flat())].sort((a, b) => a - b);
+  const cutFrom = (id) => ids.filter((other) => arePartitioned(before, id, other) || arePartitioned(added, id, other)).join();
+  return [...Map.groupBy(ids, cutFrom).values()];
 }
 
 /** The sides of a partition as a simulation writes them, `1 2 | 3`; none once it is over, which heals every pair. */

@@ -29,14 +29,18 @@ export function mount(root, context) {
     offer.hidden = election?.leader === undefined || election.leader === null;
     back.hidden = model.live || model.recording !== null;
     if (offer.hidden) return;
-    const text = election.joined
-      ? `Last joined: peer ${election.leader}, in ${lasted(election.elected_ms)}.`
-      : `Peer ${election.leader} was elected in ${lasted(election.elected_ms)}.`;
+    const text = offerText(election, model.live ? Infinity : model.now_ms);
     if (said.textContent !== text) said.textContent = text;
     see.classList.toggle("main", model.live && Date.now() - election.began_ms < FRESH_MS);
   });
   for (const kind of ["change", "time", "loaded"]) model.addEventListener(kind, draw);
   draw();
+}
+
+/** Describe the result of an election. In the past, the shown time may precede that result. */
+function offerText({ leader, joined, began_ms, elected_ms }, shown_ms) {
+  if (joined) return `Last joined: peer ${leader}, in ${lasted(elected_ms)}.`;
+  return shown_ms < began_ms + elected_ms ? `Peer ${leader} will win this election.` : `Peer ${leader} was elected in ${lasted(elected_ms)}.`;
 }
 
 function news(scene, live) {

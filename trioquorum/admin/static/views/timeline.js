@@ -66,7 +66,7 @@ export class Timeline {
       svg("rect", { x: 0, y: 4, width: this.#width, height: HEIGHT - 8, rx: 4, class: "nobody" }),
       ...bands.flatMap(band),
       ...ticks.map((at) => svg("path", { d: `M${at} 0v${HEIGHT}`, class: "blow" })));
-    const told = bands.slice(-5).map(({ leader, epoch }) => `peer ${leader} in epoch ${epoch}`);
+    const told = [...new Set(bands.map(({ leader, epoch }) => `peer ${leader} in epoch ${epoch}`))].slice(-5);
     this.#title.textContent = `Leaders: ${told.join(", then ") || "nobody"}. Stripes: no leader. Vertical lines: a peer was lost, paused or cut off.`;
   }
 }
