@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl, make_digest_acl
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
@@ -196,6 +196,18 @@ def test_past_acl_is_put_back_and_a_deleted_secret_does_not_return_open(tree: Wa
     expect_write(page, "was created again")
     client.sync("/key")
     assert (client.get("/key")[0], client.get_acls("/key")[0]) == (b"secret", ANN_ONLY)
+
+
+def test_restoring_a_value_names_an_acl_that_changed_after_the_history_was_read(tree: Watched, client: Any) -> None:
+    client.create("/late", b"old")
+    client.set("/late", b"new")
+    choose(tree, "/late")
+    page = tree.page
+    page.click("#znode-history")
+    expect(page.locator(".changes li")).to_have_count(2)
+    client.set_acls("/late", [make_acl("ip", "127.0.0.1", all=True)])
+    page.get_by_role("button", name="Put this value back").last.click()
+    expect(page.locator("dialog")).to_contain_text("The ACL stays ip:127.0.0.1:rwcda")
 
 
 def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:

@@ -27,7 +27,7 @@ export class NodeView {
   constructor(context) {
     this.#context = context;
     const restore = {
-      version: (change, newest) => askVersion(change, newest, context),
+      version: (change) => askVersion(change, context),
       acl: (change) => this.#proposeAcl(change),
       subtree: (path, findMoment) => askUndo(path, findMoment, context),
     };

@@ -133,7 +133,7 @@ export class PastView {
       const findMoment = async () => zxidBeforeDeletion(await this.#ask({ want: "changes", path, below: true, last: zxid, count: STEPS }));
       return small("Restore the subtree…", () => this.#restore.subtree(path, findMoment));
     }
-    if (change.change !== "acl") return small("Put this value back…", () => this.#restore.version(change, newest));
+    if (change.change !== "acl") return small("Put this value back…", () => this.#restore.version(change));
     const fail = (error) => { this.#said.textContent = `That ACL cannot be restored: ${error.message}.`; };
     return newest.change === "deleted" || !change.acl ? null : small("Put this ACL back…", () => this.#restore.acl(change).catch(fail));
   }

@@ -13,8 +13,8 @@ const STEPS = { create: "create", set: "set the value of", acl: "set the ACL of"
 
 const aclText = ({ acl }) => visible(acl?.join(", ") ?? "unknown");
 
-/** Ask for confirmation, then write the value that `change` has set. `newest` is the last change of that znode. */
-export function askVersion(change, newest, /** @type {TreeContext} */ context) {
+/** Ask for confirmation, then write the value that `change` has set. */
+export function askVersion(change, /** @type {TreeContext} */ context) {
   const { session, writes, ask } = context;
   const { path } = change;
   const readAt = async (at) => {
@@ -24,7 +24,10 @@ export function askVersion(change, newest, /** @type {TreeContext} */ context) {
   };
   const question = new AclQuestion({ last: "Give it the ACL that it had last", then: "Give it the ACL that it had with this value" });
   const prepare = async (progress) => {
+    await session.sync();
     const then = await readAt(change.zxid);
+    // The history on the screen may be outdated, because no watch reports a change of an ACL.
+    const [newest = change] = (await ask({ want: "changes", path, count: 1 })).found;
     const last = await readAt(newest.change === "deleted" ? zxidText(BigInt(newest.zxid) - 1n) : newest.zxid);
     const { acl, acl_masked } = question.choice === "then" ? then : last;
     // A deleted znode continues with the sequence number that it had last.
