@@ -34,7 +34,7 @@ class User:
         expect(self.page.locator(".znode h2")).to_have_text(path)
 
     def trap(self, what: str) -> None:
-        """Hold back the ``request`` or the ``reply`` of the next write."""
+        """Hold back the ``request`` or the ``reply`` of the next write, or the reply to the next ``read``."""
         self.page.evaluate("(trap) => { Object.assign(wire, { trap, isSprung: false }); }", what)
 
     def wait_trapped(self) -> None:
@@ -57,6 +57,11 @@ class User:
         """Start a killed peer again, and wait until all peers serve."""
         expect(self.page.locator(f'.peer[data-peer="{peer}"].serving:not(.gone)')).to_have_count(0)
         self.order(peer, "restart")
+        expect(self.page.locator("#health")).to_have_attribute("data-level", "healthy")
+
+    def resume(self, peer: int) -> None:
+        """Resume a paused peer, and wait until all peers serve."""
+        self.order(peer, "resume")
         expect(self.page.locator("#health")).to_have_attribute("data-level", "healthy")
 
 

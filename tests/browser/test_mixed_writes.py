@@ -5,13 +5,14 @@ was not applied, and nothing else has changed. A write that the other client has
 """
 
 import random
+from collections import deque
 from itertools import count, product
 
 import pytest
 from playwright.sync_api import expect
 
 from tests.browser.editing import User, other_client
-from tests.browser.kit import expect_write
+from tests.browser.kit import expect_write, log_in
 from trioquorum.wire.records import Acl, Perm
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -20,8 +21,14 @@ ACTIONS = ("value", "acl", "create", "delete")
 RIVALS = ("none", "before", "recreates", "during")
 """The other client changes the same thing between the page's read and its write, or while the write is trapped."""
 
-FAULTS = list(product(("request", "reply"), ("release", "cut", "kill")))
-"""What is held back, and whether it then arrives, is lost with its connection, or is lost with its server."""
+FAULTS = [*product(("request", "reply"), ("release", "cut", "kill")), ("request", "pause")]
+"""What is held back, and whether it then arrives, is lost with its connection, or is lost with its server.
+
+After ``pause``, the request reaches a frozen server, which resumes only when the page has reported an outcome.
+"""
+
+DETOUR_SHARE = 0.5
+LOGIN_SHARE = 0.25
 
 OPEN = Acl(Perm.ALL, "world", "anyone")
 IS_TRAPPED_OR_OVER = "(n) => wire.isSprung || document.querySelectorAll('.writes li:not([data-state=pending])')[n - 1]"
@@ -35,6 +42,8 @@ class Mix:
     def __init__(self, user, client, seed):
         self.user, self.client, self.rng = user, client, random.Random(seed)
         self.top, self.numbers, self.expected = f"/mix{seed}", count(1), {}
+        self.faults = deque(self.rng.sample(FAULTS, len(FAULTS)))
+        self.submitted = 0  # the writes of the current login
         self.create(self.top)
 
     def read_tree(self, path):
@@ -100,14 +109,64 @@ class Mix:
         acl = [*acl, Acl(Perm.READ, "ip", f"10.1.0.{number}")]
         return user.button("Save ACL"), lambda: self.note_set(path, "acl", acl)
 
-    def step(self, number, action, rival, fault):
-        user, (held, end) = self.user, fault
+    def check_tree(self):
+        self.client.sync("/")
+        assert self.read_tree(self.top) == self.expected
+
+    def save_at_unread_znode(self, path, neighbour):
+        """Turn from the draft for ``path`` to a znode whose value does not arrive, try to save there, and return."""
+        user = self.user
+        user.trap("read")
+        user.go(neighbour)
+        user.wait_trapped()
+        user.page.locator('.znode [role="tab"][aria-selected="true"]').press("Control+s")
+        user.page.evaluate("wire.release()")
+        user.go(path)
+        self.check_tree()
+
+    def change_user(self, name):
+        """Log in as another user, who must see nothing of the previous one's drafts and writes."""
+        page = self.user.page
+        session = page.locator(".at-session", has_text="at peer").inner_text().split()[1]
+        log_in(page, f"{name}:secret")
+        expect(page.locator(".at-session")).not_to_contain_text(session)
+        expect(self.user.writes).to_have_count(0)
+        assert "mine" not in str(page.locator("textarea").evaluate_all("(all) => all.map((it) => it.value)"))
+        self.submitted = 0
+
+    def save_in_recording(self):
+        """Open a recording while a draft is shown, and try to save that draft."""
+        page = self.user.page
+        self.prepare("value", self.top, None)
+        with page.expect_download() as download:
+            page.click("#save")
+        self.user.watched.open_paused(download.value.path())
+        expect(page.locator("#summary")).to_contain_text("Recording")
+        for button in self.user.button("Save value").all():
+            button.click()
+            self.user.outcome(self.submitted + 1)
+        self.check_tree()
+
+    def end_fault(self, peer, end):
+        """Deliver or lose what is held back."""
+        if end in ("kill", "pause"):
+            self.user.order(peer, end)
+        if end == "pause":
+            expect(self.user.page.locator(f'#controls tr[data-peer="{peer}"] [data-do="resume"]')).to_be_enabled()
+        if end != "kill":
+            self.user.page.evaluate("wire.cut()" if end == "cut" else "wire.release()")
+
+    def step(self, number, action, rival):
+        user, (held, end) = self.user, self.faults[0]
+        print(f"step {number}: {action=}, {rival=}, {held=}, {end=}")
         # Each step has its own znode, because a failed write leaves a draft. All have version 0 at first.
         path, neighbour = f"{self.top}/{number}", f"{self.top}/{number}-other"
         child = f"{path}/child"
         for each in (path, neighbour):
             self.create(each)
         submit, note_mine = self.prepare(action, path, child)
+        if action != "delete" and self.rng.random() < DETOUR_SHARE:
+            self.save_at_unread_znode(path, neighbour)
         if rival == "before":
             self.interfere(action, path, child)()
         elif rival == "recreates":
@@ -117,7 +176,8 @@ class Mix:
         peer = user.session_peer()
         user.trap(held)
         submit.click(click_count=1 if action == "delete" else self.rng.choice((1, 2)))
-        user.page.wait_for_function(IS_TRAPPED_OR_OVER, arg=number)
+        self.submitted += 1
+        user.page.wait_for_function(IS_TRAPPED_OR_OVER, arg=self.submitted)
         is_trapped, note_theirs = user.page.evaluate("wire.isSprung"), None
         if is_trapped and rival == "during":
             self.client.sync("/")
@@ -128,10 +188,13 @@ class Mix:
             user.page.click("#znode-data")
             user.page.keyboard.press("Control+s")
         if is_trapped:
-            user.order(peer, "kill") if end == "kill" else user.page.evaluate(f"wire.{end}()")
-        outcome = user.outcome(number)
+            self.end_fault(peer, end)
+            self.faults.rotate()
+        outcome = user.outcome(self.submitted)
         if is_trapped and end == "kill":
             user.restart(peer)
+        elif is_trapped and end == "pause":
+            user.resume(peer)
         user.page.evaluate("wire.trap = null; document.querySelector('dialog')?.close()")
 
         should_save = not is_obsolete and (held == "reply" or end == "release" or not is_trapped)
@@ -143,8 +206,7 @@ class Mix:
         assert outcome in allowed, user.writes.first.inner_text()
         for note in filter(None, (outcome == "saved" and note_mine, note_theirs)):
             note()
-        self.client.sync("/")
-        assert self.read_tree(self.top) == self.expected
+        self.check_tree()
         if outcome != "saved" and action == "value":
             user.go(path)
             assert user.value.input_value().startswith("mine\n"), "the typed work is lost"
@@ -155,11 +217,13 @@ class Mix:
 def test_every_znode_is_as_the_page_reports(blank, running, seed):
     with other_client(running) as client:
         mix = Mix(User(blank, running), client, seed)
+        blank.page.on("dialog", lambda question: question.accept())  # It asks before it discards drafts.
         # Two consecutive seeds cover every pair of an action and a rival.
         pairs = list(product(ACTIONS, RIVALS))
         random.Random(seed // 2).shuffle(pairs)
         for number, (action, rival) in enumerate(pairs[seed % 2 * STEPS :][:STEPS], 1):
-            fault = mix.rng.choice(FAULTS)
-            print(f"step {number}: {action=}, {rival=}, {fault=}")
-            mix.step(number, action, rival, fault)
+            mix.step(number, action, rival)
+            if mix.rng.random() < LOGIN_SHARE:
+                mix.change_user(f"user{number}")
+        mix.save_in_recording()
     assert [each for each in blank.problems if each.startswith("error")] == []

@@ -1,6 +1,8 @@
 /* global window */
 // Lets a test interfere with the page's next write. With `wire.trap = "request"` that write is held back in the
-// browser, and with "reply" its reply is. `wire.release()` then delivers what was held, and `wire.cut()` loses it.
+// browser, and with "reply" its reply is. With "read", the reply to the next read of a value is held back instead.
+// `wire.release()` then delivers what was held, and `wire.cut()` loses it.
+const GET_DATA = 4;
 const WRITES = [5, 7, 15]; // setData, setACL and create
 
 const wire = (window.wire = {
@@ -34,8 +36,9 @@ window.WebSocket = class extends window.WebSocket {
 
   send(data) {
     const view = this.url.endsWith("/client") ? new DataView(data.buffer) : null;
-    const isWrite = view ? view.getInt32(0) > 0 && WRITES.includes(view.getInt32(4)) : String(data).includes('"go":true');
-    if (wire.trap && isWrite) {
+    const op = view?.getInt32(0) > 0 ? view.getInt32(4) : null;
+    const isWrite = WRITES.includes(op) || String(data).includes('"go":true');
+    if (wire.trap === "read" ? op === GET_DATA : wire.trap && isWrite) {
       Object.assign(this, { xid: view?.getInt32(0), held: [], unsent: wire.trap === "request" ? [] : null });
       Object.assign(wire, { trap: null, socket: this, isSprung: this.unsent !== null });
     }
