@@ -154,7 +154,9 @@ class Watched:
         )
 
     def tab(self, name: str) -> None:
+        """Select a tab, and wait until the page has switched to it."""
         self.page.click(f"#tab-{name}")
+        expect(self.page.locator(f"#tab-{name}")).to_have_attribute("aria-selected", "true")
 
     def open_paused(self, recording: Path) -> None:
         """Open a recording as a user who prefers reduced motion, for whom it does not start playing."""
