@@ -13,6 +13,7 @@ import trio
 
 from trioquorum.client import Client
 from trioquorum.errors import NotHandedOver
+from trioquorum.events import Event, LeaderIsFar
 from trioquorum.invariants import InvariantViolation, invariant
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import SimulatedNetwork
@@ -170,7 +171,8 @@ async def check_sync_sees_acknowledged_writes(
 ) -> None:
     """Check that a sync at the leader covers the writes that followers have already acknowledged to their clients.
 
-    With three voters, a follower replies to a write before the leader has its ACK.
+    With three voters, a follower replies to a write before the leader has its ACK. The check delays those ACKs, which
+    can rightly make a distant leader hand over and close its connections. The check ends there.
 
     Raises:
         InvariantViolation: a read after the sync misses such a write.
@@ -202,10 +204,18 @@ async def check_sync_sees_acknowledged_writes(
         witness, *writers = [await stack.enter_async_context(connect(peer)) for peer in (leader, *followers)]
         delay_acknowledgements(slow_s)
         async with trio.open_nursery() as nursery:
+            stack.callback(ensemble.subscribe(partial(_cancel_at_handover, nursery.cancel_scope)))
             for peer, client in zip(followers, writers, strict=True):
                 for number in range(OVERLAPPING_WRITES):
                     nursery.start_soon(write, client, f"/answered-by-{peer}-{number}", number * flush_s / 2)
         delay_acknowledgements(one_way_s)
+    if nursery.cancel_scope.cancelled_caught:
+        await ensemble.wait_until(lambda: ensemble.leader() != leader)
+
+
+def _cancel_at_handover(scope: trio.CancelScope, _peer: int, event: Event) -> None:
+    if isinstance(event, LeaderIsFar):
+        scope.cancel(reason="the leader hands over")
 
 
 async def check_new_link_replaces_old(ensemble: MemoryEnsemble, network: SimulatedNetwork) -> None:
