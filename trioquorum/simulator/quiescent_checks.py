@@ -29,6 +29,7 @@ from trioquorum.testing.retention_model import check_purged, replayed
 from trioquorum.testing.zookeeper import read_tree
 from trioquorum.tree.cleanup import ends_with_ttl_child, is_sweepable
 from trioquorum.tree.data_tree import DataTree
+from trioquorum.tree.node import data_and_acl_versions
 from trioquorum.wire.zxid import COUNTER_MAX
 
 EXPIRY_S_MAX: Final = 60.0
@@ -98,8 +99,9 @@ async def check_containers_are_swept(ensemble: MemoryEnsemble, *, clocks_agree: 
 
 
 def _sweepable(tree: DataTree, *, ttls: bool) -> list[str]:
-    """Return the emptied containers and the childless TTL nodes, whose TTL is short in the simulator."""
-    containers = [path for path in tree.containers if tree.nodes[path].cversion]
+    """Return the emptied, unchanged containers and the childless TTL nodes, whose TTL is short in the simulator."""
+    used = [path for path in tree.containers if tree.nodes[path].cversion]
+    containers = [path for path in used if not any(data_and_acl_versions(tree.nodes[path]))]
     return sorted(path for path in (*containers, *(tree.ttls if ttls else ())) if not tree.nodes[path].children)
 
 
