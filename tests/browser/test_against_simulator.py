@@ -17,6 +17,7 @@ from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.live import RecordedTrace, initial_members
 from trioquorum.simulator.nemesis import FaultInjected
+from trioquorum.simulator.plan import Fault
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
@@ -26,7 +27,8 @@ KINDS = ("partition", "crash", "crash_all", "crash_at", "stop", "pause", "stand_
 BRIDGED_SIZES = (0.6, 0.8)
 """A partition of a size in this range leaves one peer connected to both sides."""
 
-SEEDS = [seed if seed < 4 else pytest.param(seed, marks=pytest.mark.nightly) for seed in range(100)]
+CI_SEEDS = (0, 1, 2, 3, 27)
+SEEDS = [seed if seed in CI_SEEDS else pytest.param(seed, marks=pytest.mark.nightly) for seed in range(100)]
 
 STATEMENTS = """async ([recording, times]) => {
     const { Model } = await import("/model/model.js");
@@ -108,14 +110,17 @@ def draw_plan(seed):
     The page describes a network by its sides, which cannot express the other combinations.
     """
     plan = Choice(peers=(3, 5)[seed % 2], safety_s=20.0, kinds=KINDS, workloads=(), plain=True).plan(seed)
-    partitions = [it for it in plan.faults if it.kind == "partition"]
+    faults = plan.faults
+    if seed % 3 == 0:  # Few drawn plans cut the leader off.
+        faults += (Fault(at_s=2.0 + seed % 10, kind="partition", lasts_s=10.0, a=0.0, b=0.0, size=0.0),)
+    partitions = [it for it in faults if it.kind == "partition"]
 
     def overlaps(fault):
         others = (it for it in partitions if it is not fault)
         return any(it.at_s <= fault.at_s + fault.lasts_s and fault.at_s <= it.at_s + it.lasts_s for it in others)
 
     bridged = [it for it in partitions if BRIDGED_SIZES[0] <= it.size < BRIDGED_SIZES[1] and overlaps(it)]
-    return msgspec.structs.replace(plan, faults=tuple(it for it in plan.faults if it not in bridged))
+    return msgspec.structs.replace(plan, faults=tuple(it for it in faults if it not in bridged))
 
 
 def record(plan):

@@ -107,6 +107,14 @@ def test_quick_rejoin_comes_after_the_vote(modules: Page) -> None:
     assert [step["section"] for step in election["steps"][-2:]] == ["after", "after"]
 
 
+def test_late_join_of_a_deposed_leader_does_not_change_the_winner(modules: Page) -> None:
+    end_ms = STORY[-1].wall_ms
+    story = [*STORY, *at((end_ms + 500, 4, looks()), (end_ms + 501, 4, elected(leader=3, voters=(1, 2, 3))))]
+    (shown,) = in_the_page(modules, story)
+    assert "peer 2 was elected" in shown["summary"]
+    assert "peer 2 was elected" in next(explain(*group_elections(story)))
+
+
 def test_repeated_notifications_collapse_until_vote_changes(modules: Page) -> None:
     old = hears(2, 2, outcome="ignored: older round")
     timed_events = at(

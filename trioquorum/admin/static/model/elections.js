@@ -181,7 +181,9 @@ function described(frames, over) {
 
 /** The frame with the final result, from the winner or else a voter. A handover or an undecided vote has none. */
 function decisionOf(elected, established, votes) {
-  const leader = elected.at(-1)?.fact.leader;
+  // A peer that was cut off can still join a deposed leader afterwards, so a winner that began to serve takes precedence.
+  const hasServed = ({ peer, fact }) => peer === fact.leader && established.some((each) => each.peer === peer && each.fact.leader === peer);
+  const leader = (elected.findLast(hasServed) ?? elected.at(-1))?.fact.leader;
   const own = elected.find(({ peer, fact }) => peer === leader && fact.leader === leader);
   // A leader that began to serve without a vote took over, even if another peer had to look for it.
   const tookOver = established.some(({ peer }) => peer === leader);
