@@ -162,6 +162,41 @@ def test_long_read_runs_between_commits_while_the_peer_keeps_lagging(size):
     assert reads == [True]
 
 
+@pytest.mark.parametrize("size", [0, 2])
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_short_reads_share_a_pause_up_to_the_limit_of_a_slice(size, is_pipelined):
+    peer, commits_seen, count = LaggingPeer(size), [], 3 * DEFERRED_PER_SLICE
+
+    def read():
+        assert peer.tree.whole
+        commits_seen.append(len(peer.zxids))
+        if is_pipelined and len(commits_seen) < count:
+            peer.sliced_apply.begin_low_priority(read)
+        return True
+
+    peer.commit(20)
+    for _ in range(1 if is_pipelined else count):
+        peer.sliced_apply.begin_low_priority(read)
+    peer.sliced_apply.finish()
+    assert list(Counter(commits_seen).values()) == [DEFERRED_PER_SLICE] * 3
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_commits_overtake_the_reads_that_follow_a_long_one(size):
+    peer, commits_seen = LaggingPeer(size), []
+
+    def read(slices):
+        yield from [False] * (slices - 1)
+        commits_seen.append(len(peer.zxids))
+        yield True
+
+    peer.commit(20)
+    for slices in (1, 5, 1, 1):
+        peer.sliced_apply.begin_low_priority(read(slices).__next__)
+    peer.sliced_apply.finish()
+    assert commits_seen[0] == commits_seen[1] < commits_seen[2] == commits_seen[3] < 20
+
+
 @pytest.mark.parametrize("after_a_pause", [False, True])
 def test_commits_that_arrive_do_not_make_a_large_transaction_block(after_a_pause):
     peer = LaggingPeer(0)

@@ -12,7 +12,7 @@ import typer
 from bench.harness.machine import REPOSITORY
 from bench.harness.report import table
 from bench.harness.workload import chosen
-from bench.scenarios.instructions import baseline, counting, crowds, occasional
+from bench.scenarios.instructions import baseline, counting, crowds, features, occasional
 from bench.scenarios.instructions.baseline import Baseline, Counts
 from bench.scenarios.instructions.counting import Build, Profile
 from bench.scenarios.instructions.recording import WORKLOADS, record
@@ -98,6 +98,26 @@ def crowd_summary(build: Build, counts: dict[str, dict[str, float]]) -> str:
         ratios = (f"{by_crowd[crowd] / empty:.3f}" for crowd in (crowds.WHOLE, worst))
         rows.append([probe, f"{empty:,.0f}", *ratios, worst])
     return table([f"request, {build}", "empty", "whole crowd ÷ empty", "worst crowd ÷ empty", "worst crowd"], rows)
+
+
+def feature_instructions(
+    names: Annotated[list[str] | None, typer.Argument(help=f"{', '.join(features.FEATURES)} [default: all].")] = None,
+    *,
+    build: Annotated[Build | None, typer.Option(help="Count only this build [default: both].")] = None,
+    checkout: Annotated[
+        Path, typer.Option(exists=True, file_okay=False, show_default=False, help="Count another checkout.")
+    ] = REPOSITORY,
+) -> None:
+    """Count the instructions of features at two sizes, each beside the fastest way to do the same job."""
+    if unknown := set(names or ()) - features.FEATURES.keys():
+        raise typer.BadParameter(f"unknown feature {min(unknown)}; choose from {', '.join(features.FEATURES)}")
+    _require_valgrind()
+    for each in [build] if build else Build:
+        product, rows = counting.make_build(checkout.resolve(), each), []
+        for row, counts in counting.count_features(product, names or list(features.FEATURES)).items():
+            count, reference = counts[features.FEATURE], features.FEATURES[row.partition(",")[0]].reference
+            rows.append([row, f"{count:,}", reference, f"{count / counts[features.REFERENCE]:.2f}"])
+        typer.echo(table([f"feature, {each}", "instructions", "reference", "ratio"], rows))
 
 
 def _require_valgrind() -> None:

@@ -80,9 +80,28 @@ def count_crowds(product: Path, selection: str) -> dict[str, dict[str, float]]:
     with tempfile.TemporaryDirectory(prefix="bench-") as name:
         for line in _run_counted(product, Path(name), "crowds", selection):
             crowd, probe, *pids = line.split("\t")
-            before, after = (int(Path(name, pid).read_text().rpartition("summary:")[2]) for pid in pids)
-            counts[probe][crowd] = (after - before) / probes.BATCH
+            counts[probe][crowd] = _count_between(Path(name), pids) / probes.BATCH
     return counts
+
+
+def count_features(product: Path, names: Sequence[str]) -> dict[str, dict[str, int]]:
+    """Return the instructions by row and variant (``features.py``), for the build in ``product``.
+
+    Raises:
+        CalledProcessError: a request failed; the traceback is on standard error.
+    """
+    counts: dict[str, dict[str, int]] = defaultdict(dict)
+    with tempfile.TemporaryDirectory(prefix="bench-") as name:
+        for line in _run_counted(product, Path(name), "features", ",".join(names)):
+            row, variant, *pids = line.split("\t")
+            counts[row][variant] = _count_between(Path(name), pids)
+    return counts
+
+
+def _count_between(folder: Path, pids: Sequence[str]) -> int:
+    """Return the instructions between the readings of two process ids."""
+    before, after = (int((folder / pid).read_text().rpartition("summary:")[2]) for pid in pids)
+    return after - before
 
 
 def _run_counted(product: Path, folder: Path, module: str, argument: str) -> list[str]:

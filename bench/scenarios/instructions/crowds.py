@@ -36,14 +36,15 @@ def _count_with(driver: Driver, parts: list[str], later: list[str], selection: s
     if len(parts) == len(KINDS):
         _count_probes(driver, WHOLE)
     elif not parts or (selection == PAIRS and len(parts) <= 2):
-        _run_in_fork(partial(_count_probes, driver, " + ".join(parts) or EMPTY))
+        run_in_fork(partial(_count_probes, driver, " + ".join(parts) or EMPTY))
     for at, part in enumerate(later):
         leads_to_whole = len(parts) + len(later) - at == len(KINDS)
         if leads_to_whole or (selection == PAIRS and len(parts) < 2):
-            _run_in_fork(partial(_count_with, driver, [*parts, part], later[at + 1 :], selection))
+            run_in_fork(partial(_count_with, driver, [*parts, part], later[at + 1 :], selection))
 
 
-def _run_in_fork(work: Callable[[], None]) -> None:
+def run_in_fork(work: Callable[[], None]) -> None:
+    """Run ``work`` in a child process, and exit if it fails."""
     if os.fork() == 0:
         work()
         os._exit(0)

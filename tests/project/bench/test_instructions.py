@@ -15,7 +15,7 @@ from bench.__main__ import app
 from bench.harness import generate
 from bench.harness.machine import REPOSITORY
 from bench.harness.workload import chosen
-from bench.scenarios.instructions import baseline, counting, occasional
+from bench.scenarios.instructions import baseline, counting, features, occasional
 from bench.scenarios.instructions.baseline import Baseline, Toolchain
 from bench.scenarios.instructions.command import ENSEMBLES, check_counts, summary
 from bench.scenarios.instructions.counting import Build
@@ -31,6 +31,16 @@ def test_recording_counts_measured_operations_on_equal_trees(name: str, operatio
     recording = record(name, peers)
     assert recording.operations == operations
     assert recording.digests == [recording.digests[0]] * peers
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reference", [False, True])
+@pytest.mark.parametrize("name", features.FEATURES)
+def test_counted_work_of_a_feature_completes(name: str, is_reference: bool) -> None:
+    feature = features.FEATURES[name]
+    assert all(
+        not client.waiting and not client.closing for client in feature.prepare(feature.sizes[0], is_reference)()
+    )
 
 
 def test_cachegrind_counts_are_summed_by_function() -> None:
