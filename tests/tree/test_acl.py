@@ -1,3 +1,6 @@
+import tracemalloc
+from random import Random
+
 import pytest
 
 from trioquorum.errors import Code, CorruptSnapshot, RequestFailed
@@ -5,10 +8,12 @@ from trioquorum.tree.acl import (
     ACL_ENTRIES_MAX,
     OPEN_ACL,
     OPEN_ACL_ID,
+    VERDICT_BYTES_MAX,
     AclCache,
     allowed,
     check_acl,
     digest_id,
+    evaluate_acl,
     fixup_acl,
     redacted,
 )
@@ -140,3 +145,62 @@ def test_acl_id_missing_from_snapshot_stays_reserved() -> None:
     assert acls.acquire([Acl(4, "world", "anyone")]) == 10
     acls.release(9)
     assert acls.acquire([Acl(1, "world", "anyone")]) == 3
+
+
+IDENTITIES = [HERE, BOB, ("ip", "10.0.0.1"), ("digest", "bob:new"), ("sasl", "bob"), ("sasl", "super"), ("super", "")]
+GRANTEES = [*IDENTITIES[:-2], ("ip", "10.0.0.0/8"), ("world", "anyone")]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_cached_verdicts_match_the_plain_check_while_acls_and_identities_change(seed: int) -> None:
+    """Each replaced ACL is freed, so that its successor can get its address. Identities are changed in place."""
+    rng, acls, sessions = Random(seed), [(), (), ()], [[HERE], [HERE], []]
+    for _ in range(500):
+        auth, at = rng.choice(sessions), rng.randrange(len(acls))
+        change = rng.randrange(10)
+        if change == 0:
+            acls[at] = ()
+            acls[at] = tuple(Acl(rng.choice([1, 2, 17]), *rng.choice(GRANTEES)) for _ in range(rng.choice([3, 5, 20])))
+        elif change == 1:
+            auth.append(rng.choice(IDENTITIES))
+        elif change == 2:
+            auth[:] = rng.sample(IDENTITIES[:-1], rng.randrange(3))
+        perm = rng.choice([1, 2, 16, 17])
+        assert allowed(acls[at], perm, auth) is evaluate_acl(acls[at], perm, auth)
+
+
+class CountedEntry:
+    """An ACL entry that counts how often its permissions are read."""
+
+    scheme, id, reads = "ip", "10.0.0.0/8", 0
+
+    @property
+    def perms(self) -> int:
+        self.reads += 1
+        return Perm.ALL
+
+
+@pytest.mark.parametrize("entries", [10, 100])
+@pytest.mark.parametrize("address", ["10.0.0.1", "127.0.0.1"])
+def test_acl_is_scanned_once_for_equal_identities(entries: int, address: str) -> None:
+    entry = CountedEntry()
+    acl = (entry,) * entries
+    verdict = allowed(acl, Perm.READ, [("ip", address), BOB])
+    entry.reads = 0
+    assert {allowed(acl, Perm.READ, [("ip", address), BOB]) for _ in range(10)} == {verdict}
+    assert entry.reads == 0
+
+
+@pytest.mark.parametrize("grows", ["acl", "identities"])
+def test_memory_of_cached_verdicts_is_bounded(grows: str) -> None:
+    tracemalloc.start()
+    try:
+        for number in range(200):
+            name = f"{number}:{'x' * 100_000}"
+            if grows == "acl":
+                allowed((*MANY, Acl(Perm.ALL, "digest", name)), Perm.READ, [BOB])
+            else:
+                allowed(MANY, Perm.READ, [("digest", name)])
+        assert tracemalloc.get_traced_memory()[1] < 1.2 * VERDICT_BYTES_MAX
+    finally:
+        tracemalloc.stop()

@@ -10,18 +10,23 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from bench.harness import wire
 from bench.scenarios.instructions.crowds import run_in_fork
 from bench.scenarios.instructions.probes import Driver, encode_turn
 from bench.scenarios.instructions.replay import take_reading
-from bench.scenarios.production.crowd import WORK, add_watch
-from bench.scenarios.production.workloads import MULTI_READ, get, multi, set_data
+from bench.scenarios.production.client import Request
+from bench.scenarios.production.crowd import WORK, add_watch, encode_acl
+from bench.scenarios.production.workloads import MULTI_READ, create, get, multi, set_data
 from trioquorum.server.connection import Connection
+from trioquorum.tree.acl import digest_id
+from trioquorum.wire.records import Op
 
 FEATURE: Final = "feature"
 REFERENCE: Final = "reference"
 
 _WATCHERS: Final = 4000
 _WRITES_IN_FLIGHT: Final = 40
+_BATCH: Final = 256
 
 Work = Callable[[], list[Connection]]
 """Sends the requests that are counted, and returns the connections that have sent them."""
@@ -34,6 +39,44 @@ class Feature(NamedTuple):
     sizes: tuple[int, int]
     unit: str
     reference: str
+
+
+def _send_together(driver: Driver, requests: list[Request]) -> Work:
+    """Return the work of processing ``requests``, which one client has sent together."""
+    turn = encode_turn(driver.client, requests)
+
+    def work() -> list[Connection]:
+        driver.ensemble.process(turn)
+        return [driver.ensemble.connections[driver.client]]
+
+    return work
+
+
+def _create_with_acl(path: str, grantees: list[tuple[str, str]]) -> Request:
+    entries = b"".join(encode_acl(*grantee)[4:] for grantee in grantees)
+    return wire.CREATE, wire.text(path) + wire.text("") + len(grantees).to_bytes(4) + entries + bytes(4)
+
+
+def _addresses(count: int) -> list[tuple[str, str]]:
+    """Return the grantees of an ACL whose last entry is the only one that matches the client."""
+    return [*(("ip", f"10.0.{number}.0/24") for number in range(count - 1)), ("ip", "127.0.0.1")]
+
+
+def _read_protected(driver: Driver, grantees: list[tuple[str, str]], is_reference: bool) -> Work:
+    path = driver.new_path()
+    driver.call(driver.client, [create(path) if is_reference else _create_with_acl(path, grantees), *[get(path)] * 16])
+    return _send_together(driver, [get(path)] * _BATCH)
+
+
+def _read_with_addresses(entries: int, is_reference: bool) -> Work:
+    return _read_protected(Driver(0), _addresses(entries), is_reference)
+
+
+def _read_with_identities(identities: int, is_reference: bool) -> Work:
+    driver, logins = Driver(0), [f"user-{number}:password" for number in range(identities)]
+    driver.call(driver.client, [(Op.AUTH, bytes(4) + wire.text("digest") + wire.text(login)) for login in logins])
+    names = [*(f"other-{number}:hash" for number in range(9)), digest_id(logins[-1].encode())]
+    return _read_protected(driver, [("digest", name) for name in names], is_reference)
 
 
 def _watch_work(driver: Driver, watchers: int) -> None:
@@ -67,6 +110,8 @@ def _multi_reads_beside_events(readers: int, is_reference: bool) -> Work:
 
 FEATURES: Final = {
     "multi-read": Feature(_multi_reads_beside_events, (5, 50), "readers beside watch events", "one reader"),
+    "acl-read": Feature(_read_with_addresses, (10, 100), "ip entries", "an open ACL"),
+    "acl-identities": Feature(_read_with_identities, (2, 20), "logins", "an open ACL"),
 }
 
 
