@@ -29,6 +29,7 @@ from trioquorum.wire.records import (
     SetDataRequest,
     Xid,
 )
+from trioquorum.wire.shared_acls import decode_acl
 
 REQUEST_HEADER: Final = Struct(">ii")
 """The header of every request: xid and opcode."""
@@ -138,8 +139,8 @@ def decode_node_request(op: int, body: bytes, start: int = 0) -> tuple[NodeReque
             acl_end = at + _OPEN_ACL_LENGTH
             if body[at:acl_end] == OPEN_ACL_BYTES:
                 return NodeRequest(op, path, -1, data, OPEN_ACL_LIST, read_i32_be(body, acl_end)), acl_end + 4
-            create, at = CreateRequest.decode_from(body, start)
-            return NodeRequest(op, path, -1, data, create.acl, create.flags), at
+            acl, at = decode_acl(body, at)
+            return NodeRequest(op, path, -1, data, acl, read_i32_be(body, at)), at + 4
         if op in _PATH_AND_VERSION:
             path, at = decode_text(body, start)
             return NodeRequest(op, path, read_i32_be(body, at)), at + 4

@@ -23,7 +23,8 @@ from trioquorum.wire.fields import (
     write_text_and_buffer,
 )
 from trioquorum.wire.jute import Record
-from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Op
+from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Acl, Op
+from trioquorum.wire.shared_acls import decode_acl, encode_acl
 from trioquorum.wire.txn_records import (
     RECORD_TYPES as RECORD_TYPES,
     WITH_DATA as WITH_DATA,
@@ -145,9 +146,9 @@ def write_record(out: BytesWriter, record: Record) -> None:
     if type(record) is SetDataTxn:
         write_text_and_buffer(out, record.path, record.data)
         write_i32_be(out, record.version)
-    elif type(record) is CreateTxn and record.acl is OPEN_ACL_LIST:
+    elif type(record) is CreateTxn:
         write_text_and_buffer(out, record.path, record.data)
-        out.write(OPEN_ACL_BYTES)
+        out.write(OPEN_ACL_BYTES if record.acl is OPEN_ACL_LIST else encode_acl(record.acl))
         out.append(1 if record.ephemeral else 0)
         write_i32_be(out, record.parent_cversion)
     elif type(record) is DeleteTxn:
@@ -235,13 +236,16 @@ def _no_close_session_body(data: bytes, at: int) -> bool:
 
 
 def _decode_create(data: bytes, at: int) -> tuple[Record, int]:
-    """Decode a create record: a fast path for the open ACL in the current layout, else ``decode_record``."""
+    """Decode a create record: a fast path for the current layout, else ``decode_record``."""
     path, value, acl_at = decode_text_and_buffer(data, at)
     acl_end = acl_at + _OPEN_ACL_BYTES
+    acl: list[Acl] | None = OPEN_ACL_LIST
+    if data[acl_at:acl_end] != OPEN_ACL_BYTES:
+        acl, acl_end = decode_acl(data, acl_at)
     left = len(data) - acl_end - 5
-    if path is None or data[acl_at:acl_end] != OPEN_ACL_BYTES or (left and left != _DIGEST_BYTES) or data[acl_end] > 1:
+    if path is None or (left and left != _DIGEST_BYTES) or data[acl_end] > 1:
         return decode_record(_CREATE, data, at)
-    return CreateTxn(path, value, OPEN_ACL_LIST, data[acl_end] == 1, read_i32_be(data, acl_end + 1)), acl_end + 5
+    return CreateTxn(path, value, acl, data[acl_end] == 1, read_i32_be(data, acl_end + 1)), acl_end + 5
 
 
 def _decode_multi(data: bytes, start: int) -> tuple[Record, int]:

@@ -79,6 +79,12 @@ def _read_with_identities(identities: int, is_reference: bool) -> Work:
     return _read_protected(driver, [("digest", name) for name in names], is_reference)
 
 
+def _create_protected(entries: int, is_reference: bool) -> Work:
+    driver, request_for = Driver(0), create if is_reference else partial(_create_with_acl, grantees=_addresses(entries))
+    driver.call(driver.client, [request_for(driver.new_path()) for _ in range(16)])
+    return _send_together(driver, [request_for(driver.new_path()) for _ in range(_BATCH)])
+
+
 def _watch_work(driver: Driver, watchers: int) -> None:
     for client in driver.open(watchers):
         driver.call(client, [add_watch(WORK, recursive=True)])
@@ -112,6 +118,7 @@ FEATURES: Final = {
     "multi-read": Feature(_multi_reads_beside_events, (5, 50), "readers beside watch events", "one reader"),
     "acl-read": Feature(_read_with_addresses, (10, 100), "ip entries", "an open ACL"),
     "acl-identities": Feature(_read_with_identities, (2, 20), "logins", "an open ACL"),
+    "acl-create": Feature(_create_protected, (10, 100), "entries", "an open ACL"),
 }
 
 
