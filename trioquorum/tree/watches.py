@@ -12,6 +12,10 @@ recursive.
 is sent before any reply that reflects the change, as ZooKeeper guarantees. A transaction that is applied in slices
 collects its events in batches instead, and sends them all before any client can read its changes.
 
+Consecutive transactions often notify the same watchers, as when a client deletes a subtree with pipelined requests.
+Between ``begin_merging`` and ``end_merging``, such events are collected, and each watcher gets them in one piece. The
+caller must use ``send_merged`` or ``merged.send_to`` before it sends a client anything else.
+
 Invariants: no change falls between a read and its watch; a one-shot watch never fires twice; a client gets no event for
 a znode that it may not read. In the last case the watch is still consumed (CVE-2024-23944).
 
@@ -40,6 +44,10 @@ from trioquorum.wire.records import EventType, Perm
 WATCHES_PER_SLICE: Final = 1000
 """Number of watches of a closed connection that are removed per slice."""
 SAMPLED_PATHS: Final = 32
+MERGED_WATCHERS_MIN: Final = 16
+"""An event with fewer watchers is sent at once, because merging would save less than it costs."""
+MERGED_BYTES_MAX: Final = 32 << 10
+"""No further event is merged into this many bytes, because sending them to all watchers is not split into slices."""
 
 # Listing this many watchers, or sending this many bytes of a batch, takes about as long as queueing one event.
 _LOOKUPS_PER_EVENT: Final = 64
@@ -325,13 +333,56 @@ class EventBatch:
         self.frames = [frame]
 
 
+class MergedEvents:
+    """Consecutive events, of any number of transactions, that have the same watchers and the same ACL.
+
+    ``sent`` has the number of frames that each watcher has already got, because a reply had to follow them.
+    """
+
+    __slots__ = ("acl", "frames", "sent", "size_bytes", "watchers")
+
+    def __init__(self, watchers: tuple[Watcher, ...], acl: AclList) -> None:
+        self.watchers = watchers
+        self.acl = acl
+        self.frames: list[bytes] = []
+        self.size_bytes = 0
+        self.sent: dict[Watcher, int] = dict.fromkeys(watchers, 0)
+
+    def accepts(self, watchers: tuple[Watcher, ...], acl: AclList) -> bool:
+        """Return whether an event with these watchers and this ACL may be added."""
+        return self.acl is acl and self.size_bytes < MERGED_BYTES_MAX and self.watchers == watchers
+
+    def add(self, frame: bytes) -> None:
+        """Append an encoded event."""
+        self.frames.append(frame)
+        self.size_bytes += len(frame)
+
+    def send_to(self, watcher: Watcher) -> None:
+        """Send a client the events that it lacks, if it is one of the watchers and may read their znodes."""
+        count = len(self.frames)
+        sent = self.sent.get(watcher, count)
+        if sent < count:
+            self.sent[watcher] = count
+            if _may_read(watcher, self.acl):
+                watcher.notify_all(b"".join(self.frames[sent:]), count - sent)
+
+    def send_to_all(self) -> None:
+        """Send each watcher the events that it lacks. Most lack all of them, and share one copy."""
+        frames, count = b"".join(self.frames), len(self.frames)
+        for watcher, sent in self.sent.items():
+            if sent:
+                self.send_to(watcher)
+            elif _may_read(watcher, self.acl):
+                watcher.notify_all(frames, count)
+
+
 class WatchTables:
     """The data and child watch tables, and the events that each kind of change triggers.
 
     ``created``, ``deleted`` and ``changed`` take the ACL that decides which clients may be notified.
     """
 
-    __slots__ = ("batches", "child", "data", "events")
+    __slots__ = ("_merging", "batches", "child", "data", "events", "merged")
 
     def __init__(self) -> None:
         self.data = WatchTable()
@@ -340,6 +391,9 @@ class WatchTables:
         """The work for watches since applying last paused, counted in events. The code that pauses resets it."""
         self.batches: list[EventBatch] | None = None
         """While this is a list, events are added to it instead of being sent. ``LongTxn`` sets it during its slices."""
+        self.merged: MergedEvents | None = None
+        """The events that have not been sent yet, between ``begin_merging`` and ``end_merging``."""
+        self._merging = 0
 
     def add_data(self, path: str, watcher: Watcher) -> None:
         """Register a one-shot data watch (exists, getData)."""
@@ -432,12 +486,21 @@ class WatchTables:
         return watchers
 
     def _send(self, watchers: tuple[Watcher, ...], event: int, path: str, zxid: int, acl: AclList) -> None:
-        """Send an event to its watchers, or add it to ``batches``."""
+        """Send an event to its watchers, or add it to ``batches`` or ``merged``."""
         if not watchers:
             return
-        batches = self.batches
+        batches, merged = self.batches, self.merged
+        if merged is not None:
+            if merged.accepts(watchers, acl):
+                merged.add(event_frame(event, path, zxid))
+                return
+            self.send_merged()
         if batches is None:
-            _notify(watchers, event, path, zxid, acl)
+            if self._merging and len(watchers) >= MERGED_WATCHERS_MIN:
+                self.merged = merged = MergedEvents(watchers, acl)
+                merged.add(event_frame(event, path, zxid))
+            else:
+                _notify(watchers, event, path, zxid, acl)
         elif batches and batches[-1].acl is acl and batches[-1].watchers == watchers:
             batches[-1].frames.append(event_frame(event, path, zxid))
             return
@@ -445,13 +508,30 @@ class WatchTables:
             batches.append(EventBatch(watchers, acl, event_frame(event, path, zxid)))
         self.events += len(watchers)
 
+    def begin_merging(self) -> None:
+        """Merge consecutive events that have the same watchers, until ``end_merging``. These calls may be nested."""
+        self._merging += 1
+
+    def end_merging(self) -> None:
+        """Send the merged events, and undo one ``begin_merging``."""
+        self._merging -= 1
+        if self.merged is not None:
+            self.send_merged()
+
+    def send_merged(self) -> None:
+        """Send the merged events, if there are any, to all their watchers."""
+        merged, self.merged = self.merged, None
+        if merged is not None:
+            merged.send_to_all()
+            self.events += len(merged.watchers) * (merged.size_bytes // _BYTES_PER_EVENT)
+
     def send_in_slices(self, batch: EventBatch, slice_events: int) -> Iterator[None]:
         """Send a batch to the watchers that may read its znodes, yielding whenever ``events`` fills a slice."""
         frames, acl = b"".join(batch.frames), batch.acl
         for watcher in batch.watchers:
             if self.events >= slice_events:
                 yield
-            if acl is OPEN_ACL or allowed(acl, Perm.READ, watcher.auth):
+            if _may_read(watcher, acl):
                 watcher.notify_all(frames, len(batch.frames))
             self.events += 1 + len(frames) // _BYTES_PER_EVENT
 
@@ -464,6 +544,10 @@ KINDS: dict[int, tuple[int, int]] = {
     5: (_RECURSIVE, 0),
 }
 """Maps the watcher types of checkWatches and removeWatches to their modes in the data and the child table."""
+
+
+def _may_read(watcher: Watcher, acl: AclList) -> bool:
+    return acl is OPEN_ACL or allowed(acl, Perm.READ, watcher.auth)
 
 
 def _notify(watchers: Sequence[Watcher], event: int, path: str, zxid: int, acl: AclList) -> None:

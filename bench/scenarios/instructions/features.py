@@ -16,7 +16,7 @@ from bench.scenarios.instructions.probes import Driver, encode_turn
 from bench.scenarios.instructions.replay import take_reading
 from bench.scenarios.production.client import Request
 from bench.scenarios.production.crowd import WORK, add_watch, encode_acl
-from bench.scenarios.production.workloads import MULTI_READ, create, get, multi, set_data
+from bench.scenarios.production.workloads import MULTI_READ, create, delete, get, multi, set_data
 from trioquorum.server.connection import Connection
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Op
@@ -27,6 +27,7 @@ REFERENCE: Final = "reference"
 _WATCHERS: Final = 4000
 _WRITES_IN_FLIGHT: Final = 40
 _BATCH: Final = 256
+_DELETES: Final = 500
 
 Work = Callable[[], list[Connection]]
 """Sends the requests that are counted, and returns the connections that have sent them."""
@@ -90,6 +91,15 @@ def _watch_work(driver: Driver, watchers: int) -> None:
         driver.call(client, [add_watch(WORK, recursive=True)])
 
 
+def _delete_below_watchers(watchers: int, is_reference: bool) -> Work:
+    driver = Driver(watchers)
+    paths = [driver.new_path() for _ in range(_DELETES)]
+    driver.call(driver.client, [create(path) for path in paths])
+    _watch_work(driver, watchers)
+    deletes = [delete(path) for path in paths]
+    return _send_together(driver, [multi(deletes)] if is_reference else deletes)
+
+
 def _multi_reads_beside_events(readers: int, is_reference: bool) -> Work:
     """Keep writes with many watchers in flight until each reader has its reply. The reference has only one reader."""
     driver = Driver(_WATCHERS + readers)
@@ -119,6 +129,7 @@ FEATURES: Final = {
     "acl-read": Feature(_read_with_addresses, (10, 100), "ip entries", "an open ACL"),
     "acl-identities": Feature(_read_with_identities, (2, 20), "logins", "an open ACL"),
     "acl-create": Feature(_create_protected, (10, 100), "entries", "an open ACL"),
+    "watched-deletes": Feature(_delete_below_watchers, (500, 5000), "watchers", "one multi"),
 }
 
 
