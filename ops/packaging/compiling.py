@@ -35,6 +35,7 @@ from typing import Any, Final
 MODULES: Final = (
     "transports/trioquorum_transports/framed_socket.py",
     "trioquorum/net/framing.py",
+    "trioquorum/net/tls_session.py",
     "trioquorum/invariants.py",
     "trioquorum/metrics/collector.py",
     "trioquorum/peer/links/frame_queue.py",
@@ -57,7 +58,6 @@ MODULES: Final = (
     "trioquorum/server/io_workers/records.py",
     "trioquorum/server/io_workers/sockets.py",
     "trioquorum/server/sockets.py",
-    "trioquorum/server/tls/session.py",
     "trioquorum/storage/applier.py",
     "trioquorum/storage/log_format.py",
     "trioquorum/storage/log_queue.py",

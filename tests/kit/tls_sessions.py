@@ -5,7 +5,7 @@ from functools import cache
 
 import trustme
 
-from trioquorum.server.tls.session import RECORD_BYTES_MAX, TlsSession
+from trioquorum.net.tls_session import RECORD_BYTES_MAX, TlsSession
 
 
 @cache

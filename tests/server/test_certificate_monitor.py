@@ -20,12 +20,12 @@ from tests.kit.samples import sample
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import PeerTlsSettings, TlsSettings, link_settings
 from trioquorum.events import CertificateProblem, CertificateProblemsResolved, CertificatesKept, Events
+from trioquorum.net.tls_handshake import describe_tls_error
 from trioquorum.peer.links.tls import with_credentials
 from trioquorum.process.clocks import wall_clock_ms
 from trioquorum.server.tls import certificate_checks, contexts
 from trioquorum.server.tls.certificate_checks import inspect_certificates
 from trioquorum.server.tls.contexts import Certificates, client_context, server_context
-from trioquorum.server.tls.handshake import describe_tls_error
 from trioquorum.server.tls.monitor import CertificateMonitor
 from trioquorum.transport import Address, Transports
 from trioquorum.wire.certificate import CLIENT_AUTH_OID, SERVER_AUTH_OID, Issuer, read_issuer

@@ -11,9 +11,9 @@ from kazoo.client import KazooClient
 from tests.kit.certificates import Authority
 from tests.kit.raw_clients import PING, AsyncRaw, connect_frame
 from tests.server.tls_server import serving, settings
+from trioquorum.net.tls_session import TlsSession
 from trioquorum.server.tls import clients as tls_clients
 from trioquorum.server.tls.clients import STEPS_PER_TURN, TlsAcceptor
-from trioquorum.server.tls.session import TlsSession
 
 pytestmark = pytest.mark.realtime
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.kit.tls_sessions import established
-from trioquorum.server.tls.session import BATCH_BYTES, CLIENT_PIECE_BYTES, TlsSocket
+from trioquorum.net.tls_session import BATCH_BYTES, CLIENT_PIECE_BYTES, TlsSocket
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import trio
 
 from trioquorum.admin.state import ObservedPeer
 from trioquorum.errors import PeerProtocolError
+from trioquorum.net.tls_handshake import describe_tls_error
 from trioquorum.server.tls.clients import identify_client
 from trioquorum.server.tls.contexts import Certificates
-from trioquorum.server.tls.handshake import describe_tls_error
 
 
 async def accept_tls(

@@ -21,10 +21,10 @@ import trio
 from trioquorum.config.security import LinkSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
+from trioquorum.net.tls_handshake import HandshakeFailed, describe_tls_error, tls_handshake
+from trioquorum.net.tls_session import TlsSession
 from trioquorum.peer.links.tls_link import TlsLink
 from trioquorum.server.tls.contexts import Certificates, client_context, verify_host_name
-from trioquorum.server.tls.handshake import HandshakeFailed, describe_tls_error, tls_handshake
-from trioquorum.server.tls.session import TlsSession
 from trioquorum.transport import (
     Address,
     ByteLink,

@@ -10,8 +10,8 @@ import trio
 
 from trioquorum.errors import CallRefused, FrameRefused, LinkClosed, LocalProtocolError
 from trioquorum.net.framing import FrameSplitter
-from trioquorum.server.tls.handshake import describe_tls_error, is_refusal
-from trioquorum.server.tls.session import TlsSession
+from trioquorum.net.tls_handshake import describe_tls_error, is_refusal
+from trioquorum.net.tls_session import TlsSession
 from trioquorum.transport import ByteLink, FrameHandler
 
 READ_BYTES: Final = 64 << 10

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.server.tls.session import TlsSession
+from trioquorum.net.tls_session import TlsSession
 
 ALERT_LINGER_S: Final = 0.5
 """Time for the remote end to read the alert. Closing with unread data resets the connection and discards the alert."""
