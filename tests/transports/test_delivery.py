@@ -299,3 +299,24 @@ async def test_oversized_tls_frame_is_rejected_after_earlier_frames() -> None:
         with trio.fail_after(WITHIN_S), pytest.raises(PeerProtocolError):
             await deliver(link, taker.take, taker.flush)
         assert taker.frames == [b"a"]
+
+
+@pytest.mark.parametrize("dialled_sends", [False, True])
+async def test_websocket_frames_are_sent_without_a_turn_and_delivered_in_one_task_step(dialled_sends: bool) -> None:
+    received, steps = [], []
+
+    class StepCounter(trio.abc.Instrument):
+        def before_task_step(self, task):
+            steps.append(task.name)
+
+    async with linked("ws") as ends, trio.open_nursery() as nursery:
+        sender, receiver = ends if dialled_sends else reversed(ends)
+        nursery.start_soon(deliver, receiver, lambda frame: not received.append(frame), list, name="receiver")
+        await wait_all_tasks_blocked()
+        trio.lowlevel.add_instrument(StepCounter())
+        for count in range(1, 21):
+            assert sender.send_nowait(b"frame") == 0
+            while len(received) < count:
+                await trio.sleep(0.001)
+        assert steps.count("receiver") <= len(received)
+        nursery.cancel_scope.cancel()

@@ -3,16 +3,20 @@
 import io
 import json
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from trio_websocket import ConnectionClosed, ConnectionRejected, WebSocketConnection, wrap_client_stream
+from trio_websocket import ConnectionClosed, ConnectionRejected, wrap_client_stream
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection, BytesMessage, Ping
 
 from tests.kit.launcher import WITHIN_S
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.process import log
-from trioquorum.transport import Address
+from trioquorum.transport import Address, deliver
 from trioquorum_transports.websocket import HANDSHAKES_MAX, RESOURCE, SUBPROTOCOL, WebSocketListener, WebSocketTransport
+from trioquorum_transports.websocket_link import WebSocketLink
 
 pytestmark = pytest.mark.realtime
 
@@ -77,10 +81,10 @@ async def test_reader_tasks_are_named_after_their_links(listener: WebSocketListe
 
 
 async def test_unexpected_reader_error_is_logged_at_a_bounded_rate(listener: WebSocketListener, monkeypatch) -> None:
-    async def fail(*_):
+    def fail(*_):
         raise ValueError("planted")
 
-    monkeypatch.setattr(WebSocketConnection, "_handle_message_event", fail)
+    monkeypatch.setattr(WebSocketLink, "_add_fragment", fail)
     log.configure("info", json=True, stream=(output := io.StringIO()))
     remotes = []
     for _ in range(3):
@@ -90,8 +94,9 @@ async def test_unexpected_reader_error_is_logged_at_a_bounded_rate(listener: Web
         accepted = await listener.accept()
         remotes.append(accepted.remote)
         await dialled.send(b"hello")
-        with trio.fail_after(WITHIN_S), pytest.raises(LinkClosed):
-            await dialled.receive()
+        for end in (accepted, dialled):
+            with trio.fail_after(WITHIN_S), pytest.raises(LinkClosed):
+                await end.receive()
         await dialled.aclose()
         await accepted.aclose()
     [line] = map(json.loads, output.getvalue().splitlines())
@@ -181,6 +186,111 @@ async def test_connect_fails_if_server_closes_during_handshake() -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_connect_fails_if_server_accepts_without_the_key() -> None:
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with trio.open_nursery() as nursery:
+
+        async def accept_wrongly(stream: trio.SocketStream) -> None:
+            await stream.receive_some()
+            await stream.send_all(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+            await trio.sleep_forever()
+
+        nursery.start_soon(trio.serve_listeners, accept_wrongly, listeners)
+        address = Address("ws", *listeners[0].socket.getsockname())
+        with trio.fail_after(WITHIN_S), pytest.raises(ConnectFailed):
+            await WebSocketTransport().connect(address, frame_bytes_max=FRAME_BYTES_MAX)
+        nursery.cancel_scope.cancel()
+
+
 async def test_wss_listen_requires_certificate() -> None:
     with pytest.raises(OSError, match="certificate"):
         await WebSocketTransport().listen(Address("wss", "127.0.0.1"), frame_bytes_max=FRAME_BYTES_MAX)
+
+
+@asynccontextmanager
+async def open_library_client(frame_bytes_max=FRAME_BYTES_MAX):
+    """Yield a connection of trio-websocket, which older servers use, and the link that it is connected to."""
+    listener = await WebSocketTransport().listen(ANYWHERE, frame_bytes_max=frame_bytes_max)
+    host, port = listener.address.host, listener.address.port
+    with trio.fail_after(WITHIN_S):
+        async with await trio.open_tcp_stream(host, port) as stream, trio.open_nursery() as nursery:
+            remote = await wrap_client_stream(
+                nursery, stream, host, RESOURCE, subprotocols=[SUBPROTOCOL], max_message_size=frame_bytes_max
+            )
+            link = await listener.accept()
+            await listener.aclose()
+            yield remote, link
+            await link.aclose()
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("owner", ["receives", "delivers", "is idle"])
+async def test_ping_is_answered(owner, monkeypatch) -> None:
+    if owner == "is idle":
+        monkeypatch.setattr("trioquorum_transports.websocket_link.PING_CHECK_S", 0.01)
+    async with open_library_client() as (remote, link), trio.open_nursery() as nursery:
+        if owner == "receives":
+            nursery.start_soon(link.receive)
+        elif owner == "delivers":
+            nursery.start_soon(deliver, link, bool, list)
+        await remote.ping()
+        await remote.ping()
+        nursery.cancel_scope.cancel()
+
+
+async def test_pong_waits_for_a_partly_sent_frame() -> None:
+    frame = bytes(16 << 20)
+    async with open_library_client(len(frame)) as (remote, link), trio.open_nursery() as nursery:
+        assert link.send_nowait(frame)
+        await remote.pong()  # An unsolicited pong is ignored.
+        nursery.start_soon(remote.ping)
+        await trio.testing.wait_all_tasks_blocked()
+        await remote.send_message(b"after the ping")
+        assert await link.receive() == b"after the ping"
+        await link.send_rest()
+        assert await remote.get_message() == frame
+
+
+async def test_close_frame_is_sent_after_the_last_frame() -> None:
+    async with open_library_client() as (remote, link):
+        await link.send(b"last")
+        await link.aclose()
+        assert await remote.get_message() == b"last"
+        with pytest.raises(ConnectionClosed) as closed:
+            await remote.get_message()
+        assert closed.value.reason.code == 1000
+
+
+async def test_close_frame_is_answered_after_the_last_frame() -> None:
+    async with open_library_client() as (remote, link):
+        await remote.send_message(b"last")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remote.aclose, 4000)
+            assert await link.receive() == b"last"
+            with pytest.raises(LinkClosed, match="4000"):
+                await link.receive()
+        assert remote.closed.code == 4000
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
+async def test_frames_that_arrive_with_the_handshake_are_received(piece_bytes: int) -> None:
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+
+    async def answer() -> None:
+        protocol = WSConnection(ConnectionType.SERVER)
+        async with listener, await listener.accept() as stream:
+            while not list(protocol.events()):
+                protocol.receive_data(await stream.receive_some())
+            fragments = [BytesMessage(b"\r\n\r\n", message_finished=False), Ping(), BytesMessage(b"a")]
+            data = b"".join(map(protocol.send, [AcceptConnection(SUBPROTOCOL), *fragments, BytesMessage(b"")]))
+            for at in range(0, len(data), piece_bytes):
+                await stream.send_all(data[at : at + piece_bytes])
+            while await stream.receive_some():
+                pass
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(answer)
+        address = Address("ws", *listener.socket.getsockname())
+        link = await WebSocketTransport().connect(address, frame_bytes_max=FRAME_BYTES_MAX)
+        assert [await link.receive(), await link.receive()] == [b"\r\n\r\na", b""]
+        await link.aclose()

@@ -212,6 +212,11 @@ class TcpLink:
         """
         return await self._bytes(min(bytes_max, RECEIVE_BYTES), 0)
 
+    def read_nowait(self) -> bytes:
+        """Return the bytes that have arrived, if any. No task may be reading, and the next read reports any error."""
+        framed = self._framed
+        return b"" if framed.receive_close_reason else framed.read_once() or b""
+
     async def _bytes(self, bytes_max: int, flags: int) -> bytes:
         framed = self._framed
         while True:

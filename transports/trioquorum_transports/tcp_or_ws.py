@@ -46,17 +46,7 @@ class TcpOrWebSocketListener(WebSocketListener):
             await trio.lowlevel.checkpoint()
             return
         remote = str(Address("tcp", name[0], name[1]))
-        link = TcpLink(socket.socket(fileno=accepted.detach()), remote, self._frame_bytes_max)
-        taken = False
-        try:
-            await self._ready.send(link)
-            taken = True
-        except trio.BrokenResourceError:
-            await trio.lowlevel.checkpoint()  # The listener was closed.
-        finally:
-            if not taken:
-                with trio.CancelScope(shield=True):
-                    await link.aclose()
+        await self._queue_link(TcpLink(socket.socket(fileno=accepted.detach()), remote, self._frame_bytes_max))
 
 
 async def _begins_with_get(caller: trio.socket.SocketType) -> bool:

@@ -1,30 +1,26 @@
 """The WebSocket transport: each frame is one binary message. ``ws://`` is plain, ``wss://`` uses TLS.
 
-trio-websocket implements the protocol, and needs a reader task per connection. A transport has no nursery, so this is a
-system task owned by the link: it starts with the link and has ended when ``aclose`` returns. The same applies to the
-task in which a listener runs concurrent handshakes.
+trio-websocket runs the opening handshake, and ``websocket_link.py`` has the open link. A listener runs concurrent
+handshakes in a system task, because a transport has no nursery. That task has ended when ``aclose`` returns.
 """
 
 import copy
 import errno
 import hmac
+import socket
 import ssl
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
-from trio_websocket import (
-    ConnectionClosed,
-    WebSocketConnection,
-    WebSocketRequest,
-    wrap_client_stream,
-    wrap_server_stream,
-)
+from trio_websocket import WebSocketRequest, wrap_client_stream, wrap_server_stream
 
-from trioquorum.errors import CallRefused, LinkClosed, LocalProtocolError, PeerProtocolError
+from trioquorum.errors import CallRefused, LinkClosed
 from trioquorum.transport import Address, Link
 from trioquorum_transports.tcp import dial, listening_sockets
-from trioquorum_transports.websocket_reader import Reader, Refused, Stream, WatchedStream, spawn
+from trioquorum_transports.tcp_link import TcpLink
+from trioquorum_transports.websocket_handshake import CLOSED_REASON, HandshakeStream, Refused
+from trioquorum_transports.websocket_link import WebSocketLink, spawn
 
 if TYPE_CHECKING:
     from trioquorum.peer.links.tls import PeerTls
@@ -38,10 +34,8 @@ SUBPROTOCOL: Final = "trioquorum.frames"
 HANDSHAKE_TIMEOUT_S: Final = 5.0  # handshake timeout for an accepted connection
 HANDSHAKES_MAX: Final = 64  # connections in their handshake or waiting for ``accept``; more are rejected
 ACCEPT_BACKOFF_S: Final = 0.1  # delay after an accept that failed for lack of descriptors or memory
-RECEIVE_BYTES: Final = 64 << 10  # one read from the socket
 
 _OUT_OF_RESOURCES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-_TOO_BIG: Final = 1009
 _UNAUTHORIZED: Final = 401
 _FORBIDDEN: Final = 403
 _NOT_FOUND: Final = 404
@@ -50,79 +44,6 @@ _REJECTION_REASONS: Final = {
     _FORBIDDEN: "origin not allowed",
     _NOT_FOUND: "wrong path or subprotocol",
 }
-
-
-class WebSocketLink:
-    """A ``Link`` over an open WebSocket connection."""
-
-    def __init__(self, reader: Reader, connection: WebSocketConnection, remote: str, frame_bytes_max: int) -> None:
-        self._reader = reader
-        self._connection = connection
-        self._remote = remote
-        self._frame_bytes_max = frame_bytes_max
-        self._closed = ""
-
-    @property
-    def remote(self) -> str:
-        """The address of the remote end, as ``ws://host:port``."""
-        return self._remote
-
-    async def send(self, frame: bytes) -> None:
-        """Send one frame. Cancellation during the send may break the link for both ends.
-
-        Raises:
-            LinkClosed: the link is closed or broken.
-            LocalProtocolError: the frame is larger than the link's limit.
-        """
-        if len(frame) > self._frame_bytes_max:
-            raise LocalProtocolError(
-                f"a frame of {len(frame)} bytes exceeds the link's limit of {self._frame_bytes_max}"
-            )
-        await trio.lowlevel.checkpoint_if_cancelled()
-        try:
-            await self._connection.send_message(frame)
-        except ConnectionClosed as ended:
-            raise LinkClosed(self._close_reason(ended)) from None
-
-    async def receive(self) -> bytes:
-        """Receive the next frame. Cancellation loses no data.
-
-        Raises:
-            LinkClosed: the link is broken, or was closed by either end.
-            PeerProtocolError: the remote end sent a text message or an oversized frame; the link is closed.
-        """
-        await trio.lowlevel.checkpoint_if_cancelled()
-        if self._closed:
-            raise LinkClosed(self._closed)
-        try:
-            message = await self._connection.get_message()
-        except ConnectionClosed as ended:
-            if not self._is_local_size_rejection(ended):
-                raise LinkClosed(self._close_reason(ended)) from None
-            wrong = f"a frame over {self._frame_bytes_max} bytes"
-        else:
-            if isinstance(message, bytes):
-                return message
-            wrong = "a text message, frames are binary"
-        self._closed = f"{self._remote}: {wrong}"
-        await self._reader.aclose()
-        raise PeerProtocolError(self._closed)
-
-    async def aclose(self) -> None:
-        """Close both directions within ``GOODBYE_S``, also when cancelled. Idempotent."""
-        self._closed = self._closed or f"{self._remote}: closed at this end"
-        await self._reader.aclose()
-        await trio.lowlevel.checkpoint()
-
-    def _is_local_size_rejection(self, ended: ConnectionClosed) -> bool:
-        """Return whether this end closed with "too big". The remote end uses the same code for its own limit."""
-        reason = ended.reason
-        return reason is not None and reason.code == _TOO_BIG and f" {self._frame_bytes_max} " in f"{reason.reason} "
-
-    def _close_reason(self, ended: ConnectionClosed) -> str:
-        reason = ended.reason
-        said = f" ({reason.name.lower()} {reason.reason or ''}".rstrip() + ")" if reason is not None else ""
-        return self._closed or f"{self._remote}: closed by the other end{said}"
 
 
 class WebSocketListener:
@@ -224,28 +145,28 @@ class WebSocketListener:
             await accepted.aclose()
             return
         remote = str(Address(self._address.scheme.rpartition("+")[2], host, port))
-        stream = WatchedStream(self._transport.secured(accepted) if self._address.scheme == "wss" else accepted)
-        reader = Reader(stream)
-        reader.start(
-            lambda nursery: self._transport.admit(nursery, stream, self._frame_bytes_max), f"the link from {remote}"
-        )
+        tcp_link = TcpLink(socket.socket(fileno=accepted.socket.detach()), remote, self._frame_bytes_max)
+        try:
+            with trio.fail_after(HANDSHAKE_TIMEOUT_S):
+                link = await self._transport.admit(tcp_link, self._address.scheme, host, self._frame_bytes_max)
+        except (Refused, trio.TooSlowError) as error:
+            if self.on_refused is not None:
+                self.on_refused(remote, str(error) if isinstance(error, Refused) else CLOSED_REASON)
+        else:
+            await self._queue_link(link)
+
+    async def _queue_link(self, link: Link) -> None:
+        """Wait until ``accept`` takes a link, and close it otherwise."""
         taken = False
         try:
-            await trio.lowlevel.checkpoint()
-            with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
-                await reader.opened.wait()
-            if reader.connection is None:
-                if self.on_refused is not None:
-                    self.on_refused(remote, reader.failure)
-            else:
-                await self._ready.send(WebSocketLink(reader, reader.connection, remote, self._frame_bytes_max))
-                taken = True
-        except (OSError, trio.BrokenResourceError):
-            taken = False  # Already disconnected, or the listener was closed.
+            await self._ready.send(link)
+            taken = True
+        except trio.BrokenResourceError:
+            await trio.lowlevel.checkpoint()  # The listener was closed.
         finally:
             if not taken:
-                await reader.aclose()
-        await trio.lowlevel.checkpoint()
+                with trio.CancelScope(shield=True):
+                    await link.aclose()
 
 
 class WebSocketTransport:
@@ -280,10 +201,13 @@ class WebSocketTransport:
             return self._peer_tls.context(dialled=dialled)
         return self._client_tls if dialled else self._server_tls
 
-    async def _authenticate(self, stream: WatchedStream, host: str, *, dialled: bool) -> None:
-        """Verify the remote certificate. This precedes the HTTP request, which contains the token."""
-        if self._peer_tls is not None and isinstance(stream.inner, trio.SSLStream):
-            await self._peer_tls.authenticate(stream.inner, host, dialled=dialled)
+    async def _start_tls(self, stream: HandshakeStream, host: str, *, dialled: bool) -> None:
+        """Start TLS and verify the remote certificate. This precedes the HTTP request, which contains the token."""
+        context = self._context(dialled=dialled) or (_system_tls() if dialled else None)
+        assert context is not None
+        certificate = await stream.start_tls(context, host, dialled=dialled)
+        if self._peer_tls is not None:
+            await self._peer_tls.verify(certificate, host, dialled=dialled)
 
     async def listen(self, address: Address, *, frame_bytes_max: int) -> WebSocketListener:
         """Bind every local address of the host.
@@ -304,67 +228,47 @@ class WebSocketTransport:
             ConnectFailed: no address accepts the connection, the name does not resolve, or the handshake is rejected.
         """
         _, connected = await dial(address)
-        dialled = trio.SocketStream(trio.socket.from_stdlib_socket(connected))
-        below: Stream = dialled
-        if address.scheme == "wss":
-            tls = self._context(dialled=True) or _system_tls()
-            below = trio.SSLStream(dialled, tls, server_hostname=address.host, https_compatible=True)
-        stream = WatchedStream(below)
+        stream = HandshakeStream(TcpLink(connected, str(address), frame_bytes_max))
         host = str(address).partition("://")[2]
         headers = [(b"Authorization", b"Bearer " + self._token)] if self._token else []
 
-        async def open_connection(nursery: trio.Nursery) -> WebSocketConnection:
-            await self._authenticate(stream, address.host, dialled=True)
-            return await wrap_client_stream(
+        async def request(nursery: trio.Nursery) -> None:
+            if address.scheme == "wss":
+                await self._start_tls(stream, address.host, dialled=True)
+            await wrap_client_stream(
                 nursery,
                 stream,  # type: ignore[arg-type]  # any stream works
                 host,
                 RESOURCE,
                 subprotocols=[SUBPROTOCOL],
                 extra_headers=headers,
-                message_queue_size=0,
-                max_message_size=frame_bytes_max,
-                receive_buffer_size=RECEIVE_BYTES,
             )
 
-        reader = Reader(stream)
-        reader.start(open_connection, f"the link to {address}")
-        linked = False
         try:
-            await reader.opened.wait()
-            linked = reader.connection is not None
-        finally:
-            if not linked:
-                await reader.aclose()
-        if reader.connection is None:
-            raise CallRefused(f"{address}: {reader.failure}")
-        return WebSocketLink(reader, reader.connection, str(address), frame_bytes_max)
+            await stream.run(request)
+        except Refused as error:
+            raise CallRefused(f"{address}: {error}") from None
+        return WebSocketLink(stream, frame_bytes_max, dialled=True)
 
-    def secured(self, accepted: trio.SocketStream) -> Stream:
-        """Wrap an accepted connection in TLS. The handshake runs on first use."""
-        context = self._context(dialled=False)
-        assert context is not None
-        return trio.SSLStream(accepted, context, server_side=True, https_compatible=True)
-
-    async def admit(self, nursery: trio.Nursery, stream: WatchedStream, frame_bytes_max: int) -> WebSocketConnection:
-        """Run the server side of the WebSocket handshake.
+    async def admit(self, accepted: TcpLink, scheme: str, host: str, frame_bytes_max: int) -> WebSocketLink:
+        """Run the server side of the handshakes with ``host``. Close ``accepted`` unless they succeed.
 
         Raises:
-            Refused: the path or subprotocol is wrong, the origin is not allowed, or the token is invalid.
+            Refused: TLS fails, the path or subprotocol is wrong, the origin is not allowed, or the token is invalid.
         """
-        await self._authenticate(stream, stream.socket.getpeername()[0], dialled=False)
-        request = await wrap_server_stream(
-            nursery,
-            stream,
-            message_queue_size=0,
-            max_message_size=frame_bytes_max,
-            receive_buffer_size=RECEIVE_BYTES,
-        )
-        status = self._rejection_status(request)
-        if status:
-            await request.reject(status)
-            raise Refused(_REJECTION_REASONS[status])
-        return await request.accept(subprotocol=SUBPROTOCOL)
+        stream = HandshakeStream(accepted)
+
+        async def answer(nursery: trio.Nursery) -> None:
+            if scheme == "wss":
+                await self._start_tls(stream, host, dialled=False)
+            request = await wrap_server_stream(nursery, stream)
+            if status := self._rejection_status(request):
+                await request.reject(status)
+                raise Refused(_REJECTION_REASONS[status])
+            await request.accept(subprotocol=SUBPROTOCOL)
+
+        await stream.run(answer)
+        return WebSocketLink(stream, frame_bytes_max, dialled=False)
 
     def _rejection_status(self, request: WebSocketRequest) -> int:
         """Return the HTTP status with which to reject a request, or 0 to accept it."""

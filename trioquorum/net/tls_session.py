@@ -29,13 +29,21 @@ class TlsSession:
     ``ended`` is set once nothing more can be decrypted. ``error`` then holds the cause, or ``None`` after close_notify.
     """
 
-    def __init__(self, context: ssl.SSLContext, *, server_side: bool, piece_bytes: int = RECORD_BYTES_MAX) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        *,
+        server_side: bool,
+        piece_bytes: int = RECORD_BYTES_MAX,
+        host_name: str | None = None,
+    ) -> None:
+        """A client sends ``host_name`` to the server, and checks it if ``context`` requires that."""
         self.piece_bytes = piece_bytes
         self.ended = False
         self.error: ssl.SSLError | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side, server_hostname=host_name)
 
     def continue_handshake(self, data: bytes) -> bool:
         """Process received handshake bytes and return whether the handshake is complete. Send ``take_output`` next.

@@ -21,7 +21,7 @@ import trio
 from trioquorum.config.security import LinkSettings, PeerTlsSettings
 from trioquorum.errors import CallRefused, LinkClosed, PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.net.tls_handshake import HandshakeFailed, describe_tls_error, tls_handshake
+from trioquorum.net.tls_handshake import HandshakeFailed, tls_handshake
 from trioquorum.net.tls_session import TlsSession
 from trioquorum.peer.links.tls_link import TlsLink
 from trioquorum.server.tls.contexts import Certificates, client_context, verify_host_name
@@ -88,7 +88,7 @@ class PeerTls:
         trusted = False
         try:
             await tls_handshake(link, session, initiates=dialled)
-            await self._verify(session.remote_certificate(), Address.parse(link.remote).host, dialled=dialled)
+            await self.verify(session.remote_certificate(), Address.parse(link.remote).host, dialled=dialled)
             trusted = True
         except PeerProtocolError as error:
             refused = dialled and isinstance(error, HandshakeFailed) and error.refused
@@ -98,18 +98,7 @@ class PeerTls:
                 await link.aclose()
         return TlsLink(link, session, frame_bytes_max, dialled=dialled)
 
-    async def authenticate(self, stream: trio.SSLStream[trio.SocketStream], host: str, *, dialled: bool) -> None:
-        """Run the handshake of a ``wss://`` link with ``host``; raises ``PeerProtocolError`` if it fails."""
-        try:
-            await stream.do_handshake()
-        except trio.BrokenResourceError as error:
-            cause = error.__cause__
-            raise HandshakeFailed(
-                describe_tls_error(cause) if isinstance(cause, ssl.SSLError) else str(error)
-            ) from None
-        await self._verify(stream.getpeercert(True), host, dialled=dialled)
-
-    async def _verify(self, data: bytes | None, host: str, *, dialled: bool) -> None:
+    async def verify(self, data: bytes | None, host: str, *, dialled: bool) -> None:
         """Verify the key usage and host name of the remote certificate; raises ``PeerProtocolError`` on a mismatch."""
         settings = self.settings
         if data and not dialled:
