@@ -9,7 +9,7 @@ import trio
 
 from trioquorum.client import Acl, ConnectionLoss, Perm, TimedOut, core
 from trioquorum.client.core import Request
-from trioquorum.client.recipes import Lock, NodeCache, Queue, TreeCache, caches, queue_index, waiters
+from trioquorum.client.recipes import Counter, Lock, NodeCache, Queue, TreeCache, caches, queue_index, waiters
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
@@ -27,10 +27,12 @@ class Traffic:
         self._in_flight = set()
         self.list_lengths = []
         self.peaks = {}
+        self.ops = []
         self.on_sent = lambda request: None
 
     def sent(self, core, request):
         self._in_flight.add(request)
+        self.ops.append(request.op)
         count = sum(each.op == request.op for each in self._in_flight)
         self.peaks[request.op] = max(count, self.peaks.get(request.op, 0))
         self.on_sent(request)
@@ -288,3 +290,18 @@ def test_waiters_of_one_lock_have_few_lists_in_flight_and_keep_none():
     for count in (20, 200):
         run(0, lambda count=count: main(count))
     assert memory[200] <= 12 * memory[20]
+
+
+@pytest.mark.parametrize("tasks", [3, 30])
+def test_tasks_of_one_client_write_a_counter_once_each(tasks):
+    async def main():
+        async with open_clients() as (client, traffic, _):
+            with trio.move_on_after(0.0005):  # A cancelled update must not keep its turn.
+                await Counter(client, "/count").add(100)
+            async with trio.open_nursery() as nursery:
+                for _ in range(tasks):
+                    nursery.start_soon(Counter(client, "/count").add, 1)
+            assert await Counter(client, "/count").value() == tasks
+            assert traffic.ops.count(Op.SET_DATA) == tasks
+
+    run(0, main)
