@@ -305,3 +305,22 @@ def test_tasks_of_one_client_write_a_counter_once_each(tasks):
             assert traffic.ops.count(Op.SET_DATA) == tasks
 
     run(0, main)
+
+
+def test_cache_sorts_children_only_after_they_change():
+    async def main():
+        listed = []
+        async with open_clients() as (client, _, other):
+            await other.create("/a/y", parents=True)
+            cache = TreeCache(client, "/a", on_change=lambda path, _: listed.append((path, cache.children("/a"))))
+            async with cache:
+                cache.children("/a").clear()
+                with cProfile.Profile() as profile:
+                    assert cache.children("/a") == ["y"]
+                assert not any("sorted" in str(entry.code) for entry in profile.getstats())
+                for change, path in [(other.create, "/a/x"), (other.delete, "/a/y")]:
+                    await change(path)
+                    await trio.sleep(1)
+        assert [each for each in listed if each[0] != "/a"] == [("/a/y", ["y"]), ("/a/x", ["x", "y"]), ("/a/y", ["x"])]
+
+    run(0, main)
