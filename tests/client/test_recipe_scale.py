@@ -324,3 +324,23 @@ def test_cache_sorts_children_only_after_they_change():
         assert [each for each in listed if each[0] != "/a"] == [("/a/y", ["y"]), ("/a/x", ["x", "y"]), ("/a/y", ["x"])]
 
     run(0, main)
+
+
+@pytest.mark.parametrize("count", [20, 60])
+def test_waiters_that_arrive_together_share_a_listing_and_each_lists_before_it_acquires(count):
+    async def main():
+        lists_before = []
+
+        async def acquire():
+            async with Lock(client, "/lock"):
+                lists_before.append(len(traffic.list_lengths))
+
+        async with open_clients() as (client, traffic, other), trio.open_nursery() as nursery, Lock(other, "/lock"):
+            for _ in range(count):
+                nursery.start_soon(acquire)
+            await trio.sleep(1)
+            shared = len(traffic.list_lengths)
+        assert shared <= 2 * waiters.CONCURRENT_LISTS_MAX
+        assert lists_before == list(range(shared + 1, shared + count + 1))
+
+    run(0, main)
