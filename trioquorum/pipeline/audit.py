@@ -12,6 +12,7 @@ Every peer logs the deletions that the ensemble makes by itself: of ephemerals, 
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
 
@@ -45,8 +46,21 @@ _OPERATION_NAMES: Final[Mapping[int, str]] = {
     Op.MULTI: "multiOperation",
     Op.RECONFIG: "reconfig",
 }
+_ZNODE_TYPES: Final = {int(flag): flag.name.lower() for flag in CreateFlag}
+_REQUEST_TYPES: Final[Mapping[int, type[Record]]] = {
+    **dict.fromkeys(_CREATES, CreateRequest),
+    Op.CREATE_TTL: CreateTtlRequest,
+    Op.SET_ACL: SetAclRequest,
+}
 _PERMISSIONS: Final = ((Perm.CREATE, "c"), (Perm.DELETE, "d"), (Perm.READ, "r"), (Perm.WRITE, "w"), (Perm.ADMIN, "a"))
 _ESCAPES: Final = {code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0), 0x2028, 0x2029)}
+
+# Looking up an enum member takes three times as long as a constant.
+_MULTI: Final = int(Op.MULTI)
+_RECONFIG: Final = int(Op.RECONFIG)
+_DELETE_CONTAINER: Final = int(Op.DELETE_CONTAINER)
+_CLOSE_SESSION: Final = int(Op.CLOSE_SESSION)
+_SESSION_OPS: Final = (int(Op.CREATE_SESSION), _CLOSE_SESSION)
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -112,9 +126,9 @@ class Audit:
         """Log a committed transaction, if it answers a write of this peer or deletes a container or TTL znode."""
         header = txn.header
         self._last_zxid = header.zxid
-        if header.type == Op.DELETE_CONTAINER and isinstance(txn.record, DeleteTxn):
+        if header.type == _DELETE_CONTAINER and isinstance(txn.record, DeleteTxn):
             self._emit(user=self._server_user, operation="delete", znode=txn.record.path, result="success")
-        if header.type == Op.CLOSE_SESSION:
+        if header.type == _CLOSE_SESSION:
             self._drop_uncertain([header.session])
         self.log_outcome(txn)
 
@@ -122,12 +136,14 @@ class Audit:
         """Log the outstanding write that a committed transaction answers, if there is one."""
         header = txn.header
         writes = self._outstanding.get(header.session, {}).get(header.cxid)
-        if writes is None or header.type in (Op.CREATE_SESSION, Op.CLOSE_SESSION):
+        if writes is None or header.type in _SESSION_OPS:
             return
         # A session's connections may use the same xids, also on different peers.
         paths = _changed_paths(txn)
-        possible = [it for it in writes if it.fence < header.zxid and _matches(it, paths)]
-        write = max(possible, key=lambda it: it.fence, default=None)
+        write = None
+        for it in writes:
+            if it.fence < header.zxid and (write is None or it.fence > write.fence) and _matches(it, paths):
+                write = it
         if write is None:
             return
         if isinstance(txn.record, ErrorTxn) and txn.record.err == Code.SESSIONMOVED:
@@ -142,7 +158,7 @@ class Audit:
             self._log_failure(write)
         else:
             for change, path in zip(write.changes, paths, strict=True):
-                self._log(write, msgspec.structs.replace(change, path=path), "success")
+                self._log(write, _Change(change.op, path, change.kind, change.acl), "success")
 
     def role_ended(self, parked: Collection[int] = ()) -> None:
         """Log the writes whose outcome is unknown, unless their session is ``parked``. Keep them for the next role."""
@@ -182,20 +198,24 @@ class Audit:
         self._log(write, _Change(Op.MULTI) if write.op == Op.MULTI else write.changes[0], "failure")
 
     def _log(self, write: _Write, change: _Change, result: str) -> None:
-        self._emit(
-            session=_format_session_id(write.session),
-            user=_users(write.auth),
-            ip=_host(write.address),
-            operation=_OPERATION_NAMES[change.op],
-            znode=change.path,
-            znode_type=change.kind,
-            acl=change.acl,
-            result=result,
+        client = _format_client(write.session, tuple(write.auth), write.address)
+        operation = _format_fields(
+            operation=_OPERATION_NAMES[change.op], znode=change.path, znode_type=change.kind, acl=change.acl
         )
+        self._events.emit(Audited(line=f"{client}\t{operation}\tresult={result}"))
 
     def _emit(self, **fields: str | None) -> None:
-        line = "\t".join(f"{name}={_escape(value)}" for name, value in fields.items() if value)
-        self._events.emit(Audited(line=line))
+        self._events.emit(Audited(line=_format_fields(**fields)))
+
+
+def _format_fields(**fields: str | None) -> str:
+    return "\t".join([f"{name}={_escape(value)}" for name, value in fields.items() if value])
+
+
+@lru_cache(maxsize=1)
+def _format_client(session: int, auth: tuple[Identity, ...], address: str) -> str:
+    """Return the fields that name a client. The last result is cached, because a client's writes come in batches."""
+    return _format_fields(session=_format_session_id(session), user=_users(auth), ip=_host(address))
 
 
 def _escape(value: str) -> str:
@@ -206,7 +226,7 @@ def _escape(value: str) -> str:
 def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
     """Extract the audited fields of a request, so that its data is not retained."""
     try:
-        parts = decode_multi(payload, REQUEST_HEADER.size) if op == Op.MULTI else [(op, _request(op, payload))]
+        parts = decode_multi(payload, REQUEST_HEADER.size) if op == _MULTI else [(op, _request(op, payload))]
         changes = [_change(kind, request) for kind, request in parts if kind in _OPERATION_NAMES]
     except PeerProtocolError:  # The write will fail.
         changes = [_Change(op)]
@@ -218,8 +238,8 @@ def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
 
 def _change(op: int, request: Record | None) -> _Change:
     kind = acl = None
-    if isinstance(request, CreateRequest | CreateTtlRequest) and request.flags in list(CreateFlag):
-        kind = CreateFlag(request.flags).name.lower()
+    if type(request) is CreateRequest or type(request) is CreateTtlRequest:
+        kind = _ZNODE_TYPES.get(request.flags)
     if isinstance(request, SetAclRequest):
         acl = ",".join(map(_acl_text, redacted(request.acl or ())))
     return _Change(op, getattr(request, "path", None), kind, acl)
@@ -250,12 +270,9 @@ def _matches(write: _Write, paths: list[str] | None) -> bool:
 
 def _request(op: int, payload: bytes) -> Record | None:
     """Decode the part of a request that the audit log shows."""
-    if op == Op.RECONFIG:
+    if op == _RECONFIG:
         return None
-    kind = PathRequest if op not in _CREATES else CreateTtlRequest if op == Op.CREATE_TTL else CreateRequest
-    if op == Op.SET_ACL:
-        return SetAclRequest.decode_from(payload, REQUEST_HEADER.size)[0]
-    return kind.decode_from(payload, REQUEST_HEADER.size)[0]
+    return _REQUEST_TYPES.get(op, PathRequest).decode_from(payload, REQUEST_HEADER.size)[0]
 
 
 def _users(auth: Sequence[Identity]) -> str:

@@ -5,6 +5,7 @@ without it. One line is printed per count: the row, the variant, and the process
 """
 
 import gc
+import io
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -17,6 +18,8 @@ from bench.scenarios.instructions.replay import take_reading
 from bench.scenarios.production.client import Request
 from bench.scenarios.production.crowd import WORK, add_watch, encode_acl
 from bench.scenarios.production.workloads import MULTI_READ, create, delete, get, multi, set_data
+from trioquorum.pipeline.audit import Audit
+from trioquorum.process import log
 from trioquorum.server.connection import Connection
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Op
@@ -86,6 +89,17 @@ def _create_protected(entries: int, is_reference: bool) -> Work:
     return _send_together(driver, [request_for(driver.new_path()) for _ in range(_BATCH)])
 
 
+def _write_audited(writes: int, is_reference: bool) -> Work:
+    driver = Driver(0)
+    service = driver.ensemble.peers[0].service
+    if not is_reference:
+        log.configure("info", json=False, stream=io.StringIO())
+        service.events.subscribe(log.log_events(1), traces=False)
+        service._audit = Audit(service.events, "bench")
+    driver.call(driver.client, [set_data(WORK)] * 16)
+    return _send_together(driver, [set_data(WORK)] * writes)
+
+
 def _watch_work(driver: Driver, watchers: int) -> None:
     for client in driver.open(watchers):
         driver.call(client, [add_watch(WORK, recursive=True)])
@@ -130,6 +144,7 @@ FEATURES: Final = {
     "acl-identities": Feature(_read_with_identities, (2, 20), "logins", "an open ACL"),
     "acl-create": Feature(_create_protected, (10, 100), "entries", "an open ACL"),
     "watched-deletes": Feature(_delete_below_watchers, (500, 5000), "watchers", "one multi"),
+    "audit": Feature(_write_audited, (8, 256), "pipelined writes", "no audit log"),
 }
 
 
