@@ -6,6 +6,7 @@ without it. One line is printed per count: the row, the variant, and the process
 
 import gc
 import io
+import itertools
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -100,31 +101,34 @@ def _write_audited(writes: int, is_reference: bool) -> Work:
     return _send_together(driver, [set_data(WORK)] * writes)
 
 
-def _watch_work(driver: Driver, watchers: int) -> None:
-    for client in driver.open(watchers):
-        driver.call(client, [add_watch(WORK, recursive=True)])
-
-
 def _delete_below_watchers(watchers: int, is_reference: bool) -> Work:
     driver = Driver(watchers)
     paths = [driver.new_path() for _ in range(_DELETES)]
     driver.call(driver.client, [create(path) for path in paths])
-    _watch_work(driver, watchers)
+    for client in driver.open(watchers):
+        driver.call(client, [add_watch(WORK, recursive=True)])
     deletes = [delete(path) for path in paths]
     return _send_together(driver, [multi(deletes)] if is_reference else deletes)
 
 
 def _multi_reads_beside_events(readers: int, is_reference: bool) -> Work:
-    """Keep writes with many watchers in flight until each reader has its reply. The reference has only one reader."""
+    """Keep writes with many watchers in flight until each reader has its reply. The reference has only one reader.
+
+    The writes alternate between two groups of watchers, so that their events cannot be merged.
+    """
     driver = Driver(_WATCHERS + readers)
-    _watch_work(driver, _WATCHERS)
+    paths = [driver.new_path(), driver.new_path()]
+    driver.call(driver.client, [create(path) for path in paths])
+    for client in driver.open(_WATCHERS):
+        driver.call(client, [add_watch(paths[client % 2], recursive=True)])
+    writes = itertools.cycle(map(set_data, paths))
     ensemble, clients = driver.ensemble, driver.open(1 if is_reference else readers)
     service, writer = ensemble.peers[0].service, ensemble.connections[driver.client]
     service.sliced_apply.on_busy = list  # The loop below runs the slices.
     read, connections = multi([get("/app")], MULTI_READ), [ensemble.connections[client] for client in clients]
 
     def write() -> None:
-        ensemble.process(encode_turn(driver.client, [set_data(WORK)] * (_WRITES_IN_FLIGHT - len(writer.waiting))))
+        ensemble.process(encode_turn(driver.client, itertools.islice(writes, _WRITES_IN_FLIGHT - len(writer.waiting))))
 
     def work() -> list[Connection]:
         ensemble.process([entry for client in clients for entry in encode_turn(client, [read])])
@@ -135,6 +139,7 @@ def _multi_reads_beside_events(readers: int, is_reference: bool) -> Work:
         return connections
 
     write()
+    assert service.sliced_apply.busy
     return work
 
 
