@@ -158,3 +158,15 @@ def test_unsupported_field_type_is_rejected() -> None:
 
     with pytest.raises(TypeError, match="not a jute type"):
         Odd(0.5).encode()
+
+
+@given(st.lists(st.sampled_from([b"", b"a", "é".encode(), b"\xff", b"\xed\xa0\x80", None])), st.integers(0, 3))
+def test_list_of_strings_decodes_like_its_items(items: list[bytes | None], missing_bytes: int) -> None:
+    encoded = [encode_buffer(item) for item in items]
+    data = len(items).to_bytes(4) + b"".join(encoded)
+    if missing_bytes or None in items:
+        with pytest.raises(PeerProtocolError):
+            records.ChildrenResponse.decode(data[: len(data) - missing_bytes])
+    else:
+        expected = records.ChildrenResponse([decode_text(item, 0)[0] for item in encoded])
+        assert records.ChildrenResponse.decode_from(data + b"more") == (expected, len(data))

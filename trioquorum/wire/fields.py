@@ -135,6 +135,23 @@ def decode_str(data: bytes, at: int) -> tuple[str, int]:
     return text, end
 
 
+def decode_valid_strs(data: bytes, at: int, count: int) -> tuple[list[str], int] | None:
+    """Decode ``count`` ustrings at once. Return ``None`` if one needs ``decode_str``, because it is null or invalid."""
+    texts: list[str] = []
+    size = len(data)
+    try:
+        for _ in range(count):
+            end: int = read_u32_be(data, at)
+            start = at + LENGTH_BYTES
+            at = start + end
+            if at > size:
+                return None
+            texts.append(data[start:at].decode())
+    except (IndexError, UnicodeDecodeError):
+        return None
+    return texts, at
+
+
 def decode_buffer(data: bytes, at: int) -> tuple[bytes | None, int]:
     """Decode the buffer at ``at``; return it and the offset after it.
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Self, get_args, get_origin, get_typ
 import msgspec
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.wire.fields import NULL, decode_str, encode_buffer, encode_text, reject_length
+from trioquorum.wire.fields import NULL, decode_str, decode_valid_strs, encode_buffer, encode_text, reject_length
 
 Int = Annotated[int, "i"]
 Long = Annotated[int, "q"]
@@ -43,6 +43,8 @@ def _decode_vector(
     # Every item takes at least one byte, so this bounds the allocation by the size of the input.
     if not 0 <= count <= len(data) - at:
         raise PeerProtocolError(f"invalid vector length: {count} items in {len(data) - at} bytes")
+    if decode is decode_str and (decoded := decode_valid_strs(data, at, count)) is not None:
+        return decoded
     items = []
     for _ in range(count):
         item, at = decode(data, at)
