@@ -344,3 +344,16 @@ def test_waiters_that_arrive_together_share_a_listing_and_each_lists_before_it_a
         assert lists_before == list(range(shared + 1, shared + count + 1))
 
     run(0, main)
+
+
+@pytest.mark.parametrize("update", [lambda it: it.replace(1, 2), lambda it: it.set(0), lambda it: it.add(0)])
+def test_updates_that_leave_a_counter_unchanged_run_concurrently(update):
+    async def main():
+        async with open_clients() as (client, traffic, other):
+            await other.create("/count", b"0")
+            async with trio.open_nursery() as nursery:
+                for _ in range(30):
+                    nursery.start_soon(update, Counter(client, "/count"))
+            assert traffic.peaks[Op.GET_DATA] == traffic.peaks[Op.MULTI] == 30
+
+    run(0, main)
