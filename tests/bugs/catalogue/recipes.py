@@ -127,7 +127,7 @@ member_ignores_the_lists_of_the_others = Bug(
 
 counter_adds_again_after_a_lost_reply = Bug(
     edit("client.recipes.counters:Counter.add", "self._update(", "retry_call(partial(self._update, "),
-    edit("client.recipes.counters:Counter.add", ", timeout)", ", timeout))"),
+    edit("client.recipes.counters:Counter.add", "change != 0)", "change != 0))"),
     scenario("counter"),
 )
 
