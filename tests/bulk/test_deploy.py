@@ -115,6 +115,7 @@ BAD_DIRECTORIES = {
     "has no files": lambda folder: (folder / "good").rename(folder / ".hidden"),
     "leads outside": lambda folder: (folder / "link").symlink_to(fill(folder.parent, {"secret": b"x"}) / "secret"),
     "leads outside ": lambda folder: (folder / ".value").symlink_to(".."),
+    "into .git": lambda folder: (fill(folder, {".git/config": b"token"}) / "link").symlink_to(".git/config"),
     "contains it": lambda folder: (folder / "loop").symlink_to("."),
     "broken link": lambda folder: (folder / "link").symlink_to("missing"),
     "too large for the servers": lambda folder: fill(folder, {"large": bytes(REQUEST_BYTES)}),
@@ -142,8 +143,8 @@ def test_link_within_the_directory_is_followed(scene, top, tmp_path):
 @pytest.mark.slow
 def test_request_limit_is_exact_and_steps_exceed_it(scene, top, tmp_path):
     expect(scene.run("deploy", fill(tmp_path, {"a": b"", "b": b""}), top))
-    # The multi has 17 bytes of its own, a set 21, and a create with an open ACL 48.
-    free = REQUEST_BYTES - 17 - 21 - 48 - 2 * len(f"{top}/a") - 2000
+    # The multi has 17 bytes of its own, a set 21, and a create with an open ACL 48. The top is set too.
+    free = REQUEST_BYTES - 17 - 2 * 21 - 48 - 2 * len(f"{top}/a") - len(top) - 2000
     fill(tmp_path, {"a": bytes(2000), "c": bytes(free + 1)})
     expect(scene.run("deploy", tmp_path, top), 1, "--in-steps")
     assert values(scene, top) == {"": b"", "/a": b"", "/b": b""}
@@ -162,6 +163,44 @@ def test_prune_and_diff_leave_locks_alone(scene, top, tmp_path):
         assert values(scene, top) == before
 
 
+def test_prune_and_diff_leave_an_idle_lock_alone(scene, top, tmp_path):
+    expect(scene.run("deploy", fill(tmp_path, {"flag": b"on"}), top))
+    with Client(scene.hosts) as client:
+        client.create(f"{top}/emptied/flag", parents=True)
+        client.delete(f"{top}/emptied/flag")
+        with Lock(client, f"{top}/locks/report"):
+            pass
+        output = expect(scene.run("deploy", tmp_path, top, "--prune"), says=f"deleted {top}/emptied").output
+        assert f"deleted {top}/locks" not in output
+        expect(scene.run("diff", f"file:{tmp_path}", top), says="not compared")
+
+
+@pytest.mark.parametrize("checks_fit", [True, False])
+@pytest.mark.parametrize("name", ["b", "new"])
+def test_concurrent_deploys_do_not_mix(scene, top, tmp_path, monkeypatch, checks_fit, name):
+    old = {"a": b"old", "b": b"old"}
+    expect(scene.run("deploy", fill(tmp_path / "old", old), top))
+    theirs, commit = fill(tmp_path / "theirs", old | {name: b"theirs"}), executor._commit
+
+    async def deploy_theirs_first(client, steps):
+        monkeypatch.setattr(executor, "_commit", commit)
+        expect(await trio.to_thread.run_sync(scene.run, "deploy", theirs, top))
+        return await commit(client, steps)
+
+    monkeypatch.setattr(executor, "_commit", deploy_theirs_first)
+    if not checks_fit:
+        monkeypatch.setattr("trioquorum.bulk.deploy.LARGE_BYTES", 0)
+    expect(scene.run("deploy", fill(tmp_path / "ours", old | {"a": b"ours"}), top, "--prune"), 7)
+    expect(scene.run("diff", f"file:{theirs}", top))
+
+
+def test_deploy_needs_no_permission_to_write_an_unchanged_top(scene, top, tmp_path):
+    expect(scene.run("deploy", fill(tmp_path, {"a": b"old"}), top))
+    with Client(scene.hosts) as client:
+        client.set_acl(top, PUBLISHED)
+    expect(scene.run("deploy", fill(tmp_path, {"a": b"new"}), top))
+
+
 @pytest.mark.parametrize(
     ("is_applied", "rewritten", "code", "says"),
     [
@@ -170,7 +209,7 @@ def test_prune_and_diff_leave_locks_alone(scene, top, tmp_path):
         (True, "ab", 4, "unknown whether"),
         (False, "", 0, "takes it back"),
         (False, "a", 7, "nothing was changed"),
-        (False, "ab", 4, "unknown whether"),
+        (False, "ab", 7, "nothing was changed"),
     ],
 )
 def test_outcome_after_a_lost_connection(scene, top, tmp_path, monkeypatch, is_applied, rewritten, code, says):

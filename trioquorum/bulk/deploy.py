@@ -16,7 +16,7 @@ from trioquorum.bulk import operations, preflight
 from trioquorum.bulk.planner import LARGE_BYTES, make_plan
 from trioquorum.bulk.preflight import OperationRefused
 from trioquorum.bulk.reads import read_subtree
-from trioquorum.bulk.types import SYSTEM, Caller, CurrentZnode, Plan, TargetZnode
+from trioquorum.bulk.types import SYSTEM, Caller, CurrentZnode, Plan, Step, TargetZnode
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each
 from trioquorum.errors import Code
@@ -40,21 +40,36 @@ class TooLargeForOneRequest(OperationRefused):
         super().__init__(Code.MARSHALLINGERROR, top, reason)
 
 
-def find_locks(paths: Collection[str], ephemerals: Collection[str]) -> set[str]:
-    """Return those ``paths`` that running programs own: the ``ephemerals``, timed leases, and all their ancestors."""
+def find_locks(nodes: Mapping[str, TargetZnode]) -> set[str]:
+    """Return the paths that running programs own: ephemerals, timed leases, idle locks, and all their ancestors.
+
+    An idle lock is a container that has lost its last child. The servers delete it themselves.
+    """
+    parents = set(map(parent_of, nodes))
     locks: set[str] = set()
-    for owned in (*ephemerals, *(path for path in paths if path.endswith(LEASE_RECORD))):
+    for owned, node in nodes.items():
+        is_idle_lock = node.kind == "container" and node.sequence and owned not in parents
+        if not (is_idle_lock or node.kind == "ephemeral" or owned.endswith(LEASE_RECORD)):
+            continue
         path = owned
-        while path in paths and path not in locks:
+        while path in nodes and path not in locks:
             locks.add(path)
             path = parent_of(path)
     return locks
 
 
 async def plan_deploy(
-    client: Client, caller: Caller, files: Mapping[str, TargetZnode], *, prune: bool, in_steps: bool
+    client: Client,
+    caller: Caller,
+    files: Mapping[str, TargetZnode],
+    read_types: operations.ReadTypes,
+    *,
+    prune: bool,
+    in_steps: bool,
 ) -> Plan:
     """Return the plan that writes the values of ``files``, whose first znode is the top. It skips none of them.
+
+    ``read_types`` returns the znodes that have no file, with the types that identify idle locks.
 
     Raises:
         OperationRefused: the servers would reject the plan, or a znode is unreadable or ephemeral.
@@ -70,7 +85,8 @@ async def plan_deploy(
             raise OperationRefused(Code.NOAUTH, path, f"{path}: you may not read it, so its state is unknown")
     if top not in found:
         await operations.require_parent(client, parent_of(top))
-    locks = find_locks(found, [path for path, node in found.items() if node.stat.ephemeral_owner])
+    typed = await read_types({path: node for path, node in found.items() if path not in files})
+    locks = find_locks({path: node.as_target() for path, node in typed.items()})
     extras = [path for path in (*found, *sorted(unreadable)) if path not in files]
     kept = {path: _LOCK if path in locks else _EXTRA for path in extras if path in locks or not prune}
     found = {path: node for path, node in found.items() if path not in kept}
@@ -90,7 +106,7 @@ async def plan_deploy(
     if plan.steps:
         await preflight.check_size(client, max(plan.steps, key=partial(preflight.request_bytes, client)))
         await preflight.check_steps(client, caller, plan.steps, found, quotas)
-    return plan if in_steps or not plan.steps else await _make_atomic(client, top, plan, found)
+    return plan if in_steps or not plan.steps else await _make_atomic(client, caller, top, plan, found)
 
 
 async def _inherit_acls(
@@ -114,12 +130,22 @@ async def _inherit_acls(
     return wanted
 
 
-async def _make_atomic(client: Client, top: str, plan: Plan, found: Mapping[str, CurrentZnode]) -> Plan:
+async def _make_atomic(client: Client, caller: Caller, top: str, plan: Plan, found: Mapping[str, CurrentZnode]) -> Plan:
     """Return ``plan`` as one transaction.
 
-    If they fit, it also checks the versions of the znodes that it does not write. Otherwise, two concurrent deploys
-    that change different files would both succeed, and leave a mixture of their directories.
+    Two concurrent deploys that change different files must not both succeed, because that would mix their directories.
+    Each one therefore writes ``top`` with a version check, even if its value stays the same. If they fit, it also
+    checks the versions of the znodes that it does not write. A caller that may not write ``top`` needs those checks.
     """
+    refusal = None
+    if all(step.path != top for step in plan.steps):
+        guard = Step(do="set", path=top, wanted=found[top].as_target(), found=found[top], auxiliary=True)
+        try:
+            await preflight.check_permissions(client, caller, [guard], found)
+        except OperationRefused as error:
+            refusal = error
+        else:
+            plan = replace(plan, steps=[*plan.steps, guard])
     first, *rest = plan.steps
     written = {step.path for step in plan.steps}
     checks = [(path, node.stat.version) for path, node in found.items() if path not in written]
@@ -127,6 +153,8 @@ async def _make_atomic(client: Client, top: str, plan: Plan, found: Mapping[str,
     size = preflight.multi_bytes(client, checked)
     if size <= LARGE_BYTES and await preflight.accepts_request(client, size):
         return replace(plan, steps=checked, is_atomic=True)
+    if refusal is not None:
+        raise refusal
     if rest and not await preflight.accepts_request(client, preflight.multi_bytes(client, plan.steps)):
         raise TooLargeForOneRequest(top)
     return replace(plan, is_atomic=True)

@@ -52,8 +52,11 @@ def read_directory(folder: Path, top: str) -> dict[str, TargetZnode]:
     while pending:
         directory, parent, ancestors = pending.pop()
         for entry in _list_entries(directory):
-            if entry.is_symlink() and not Path(os.path.realpath(entry)).is_relative_to(root):
-                raise ConfigError(f"{entry.path} is a link that leads outside {folder}; replace it with a copy")
+            if entry.is_symlink():
+                if not (linked := Path(os.path.realpath(entry))).is_relative_to(root):
+                    raise ConfigError(f"{entry.path} is a link that leads outside {folder}; replace it with a copy")
+                if ".git" in linked.relative_to(root).parts:
+                    raise ConfigError(f"{entry.path} is a link into .git, which can hold credentials; remove it")
             if entry.name == VALUE_FILE:
                 values[parent] = _read_file(entry)
                 continue

@@ -199,6 +199,8 @@ async def _find_outcome(client: "Client", steps: Sequence[Step]) -> bool:
         before, there = step.found, now.get(step.path)
         if before and there and (there.stat.czxid, there.stat.version) == (before.stat.czxid, before.stat.version):
             return False  # Versions never decrease, so this is proof.
+        if step.auxiliary:  # It writes an unchanged value, which another client may have done too.
+            continue
         if there is None and step.do != "set":
             evidence.add(step.do == "delete")
         elif there and step.wanted and (there.data or b"") == (step.wanted.data or b""):

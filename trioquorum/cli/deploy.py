@@ -1,5 +1,6 @@
 """The command ``deploy``: make the values of a subtree equal to the files of a directory."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +16,7 @@ from trioquorum.cli.past import PastSource, reporting_history_errors, warn
 from trioquorum.cli.plans import ListAll, PlanRunner, exit_code_for, identify_caller
 from trioquorum.cli.shared import DryRun
 from trioquorum.cli.sources import Source, find_local_kind, read_source
+from trioquorum.cli.znode_types import read_lock_types
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.wire.zxid import hexadecimal
 
@@ -45,7 +47,9 @@ def deploy(
         client = context.client
         with deferring_interrupts():
             caller = await identify_caller(client, options)
-            plan = await plan_deploy(client, caller, files, prune=prune, in_steps=in_steps)
+            plan = await plan_deploy(
+                client, caller, files, partial(read_lock_types, client), prune=prune, in_steps=in_steps
+            )
             runner = PlanRunner(plan, as_json=as_json, everything=everything)
             runner.say(f"Deploying to {path} {'would' if dry_run else 'will'} {runner.totals() or 'change nothing'}.")
             if dry_run:

@@ -100,7 +100,7 @@ def _read_relative(source: Source, *, acls: bool) -> Subtree:
     """Read a subtree, and key its znodes by their path relative to its top, which becomes ``/``."""
     with reporting_history_errors(source.options, source.path):
         try:
-            found = read_source(source, acls=acls)
+            found = read_source(source, acls=acls, locks=True)
         except RequestFailed:
             if source.path != ROOT and os.path.lexists(source.path):
                 warn(f"{source.path} was taken for a znode; the local path is {LOCAL_PREFIX}{source.path}")
@@ -140,7 +140,7 @@ def _without_locks(subtree: Subtree, other: Subtree) -> dict[str, TargetZnode]:
     """Return the znodes without ephemerals, and without the locks that ``other`` lacks, which no deploy prunes."""
     nodes = subtree.znodes
     ephemerals = {path for path, node in nodes.items() if node.kind == "ephemeral"}
-    ignored = ephemerals | (find_locks(nodes, ephemerals) - other.znodes.keys())
+    ignored = ephemerals | (find_locks(nodes) - other.znodes.keys())
     if ignored:
         warn(f"not compared, because of ephemerals and locks: {counted(len(ignored), 'znode')}")
     return {path: node for path, node in nodes.items() if path not in ignored}

@@ -15,7 +15,7 @@ from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.interrupts import deferring_interrupts
 from trioquorum.cli.past import PastSource, fetch_subtree, resolve_moment
 from trioquorum.cli.request_errors import ClientExit, exit_with, explain_error
-from trioquorum.cli.znode_types import count_unknown_types, read_types
+from trioquorum.cli.znode_types import count_unknown_types, read_lock_types, read_types
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import Json, is_below
 from trioquorum.process.printable import printable
@@ -69,8 +69,10 @@ def find_local_kind(local: Path) -> Literal["export", "directory", "backup"]:
     return "backup" if is_backup else "directory"
 
 
-def read_source(source: Source, *, acls: bool = False, types: bool = False) -> Subtree:
+def read_source(source: Source, *, acls: bool = False, types: bool = False, locks: bool = False) -> Subtree:
     """Read a subtree. Live ``acls`` and ``types`` cost a request for each znode, and so are read only on demand.
+
+    With ``locks``, only the types that identify idle locks are read.
 
     Call it outside of Trio, within ``reporting_history_errors``. A subtree that does not exist is an error.
     """
@@ -80,7 +82,9 @@ def read_source(source: Source, *, acls: bool = False, types: bool = False) -> S
     if source.at is None and (source.data_dir or source.log_dir):
         raise ConfigError("--data-dir reads history; specify the time with --at")
     if local is None:
-        return _read_live(source, acls=acls, types=types) if source.at is None else _read_past(source, source.at)
+        if source.at is not None:
+            return _read_past(source, source.at)
+        return _read_live(source, acls=acls, types=types, locks=locks)
     if source.at is not None:
         raise ConfigError(f"{local} has no history; omit --at")
     match find_local_kind(local):
@@ -94,7 +98,7 @@ def read_source(source: Source, *, acls: bool = False, types: bool = False) -> S
             return Subtree(read_directory(local, path))
 
 
-def _read_live(source: Source, *, acls: bool, types: bool) -> Subtree:
+def _read_live(source: Source, *, acls: bool, types: bool, locks: bool) -> Subtree:
     subtree = Subtree({})
 
     async def read(context: CommandContext) -> None:
@@ -108,6 +112,8 @@ def _read_live(source: Source, *, acls: bool, types: bool) -> Subtree:
                 typed = await read_types(client, persistent)
                 subtree.unknown_types = count_unknown_types(typed)
                 found = typed | {path: node for path, node in found.items() if path not in persistent}
+            elif locks:
+                found = await read_lock_types(client, found)
             subtree.znodes = {path: node.as_target() for path, node in found.items()}
 
     run_with_client(source.options, read)
