@@ -4,11 +4,14 @@ The count is kept in the entry's own Stat, so that it needs no znode that a cons
 behind, and the read of the entry's data returns it. The transaction that claims an entry also creates and deletes a
 child of it, which adds 2 to its ``cversion``. To cancel that delivery, the transaction that releases the claim writes
 the entry's data again, which adds 1 to its ``version``.
+
+The entry's ACL or a hard quota can forbid that child. A consumer without a limit then makes an uncounted claim.
 """
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from trioquorum.client.client import Client
 from trioquorum.client.failures import Backoff
@@ -18,16 +21,13 @@ from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed, TransactionFailed
 from trioquorum.wire.records import Stat
 
-
-def count_deliveries(entry: Stat) -> int:
-    """Return the deliveries of a claimed entry, including the present one."""
-    return max(1, entry.cversion // 2 - entry.version)
+_CANNOT_COUNT: Final = (Code.NOAUTH, Code.QUOTAEXCEEDED, Code.NOCHILDRENFOREPHEMERALS)
 
 
 class EntryClaim:
     """The claim on an entry of the queue at ``queue``: an ephemeral znode whose data is unique to one consumer task."""
 
-    def __init__(self, session: Client, queue: str) -> None:
+    def __init__(self, session: Client, queue: str, *, must_count: bool) -> None:
         self.session = session
         self.queue = queue
         self.name = ""
@@ -37,6 +37,8 @@ class EntryClaim:
         self._data = session.unique_name().encode()
         self._owned: bool | None = False  # None while a create or delete may be in flight
         self._candidates: list[str] = []  # the entries whose claims may be this consumer's
+        self._must_count = must_count
+        self._is_counted = True
 
     @property
     def path(self) -> str:
@@ -48,16 +50,33 @@ class EntryClaim:
         """The path of the claimed entry."""
         return f"{self.queue}/entries/{self.name}"
 
+    def count_deliveries(self, entry: Stat) -> int:
+        """Return the deliveries of the claimed entry, including the present one."""
+        return max(1, entry.cversion // 2 - entry.version + (0 if self._is_counted else 1))
+
     def _claim_path(self, name: str) -> str:
         return f"{self.queue}/taken/{name}"
 
     def _add_claim(self, batch: Transaction, name: str) -> Transaction:
         """Add the operations that claim an entry and count its delivery. They fail if it is claimed or gone."""
-        marker = f"{self.queue}/entries/{name}/delivery"
-        return batch.create(self._claim_path(name), self._data, ephemeral=True).create(marker).delete(marker)
+        entry = f"{self.queue}/entries/{name}"
+        batch.create(self._claim_path(name), self._data, ephemeral=True)
+        if not self._is_counted:
+            return batch.check(entry, -1)
+        return batch.create(marker := f"{entry}/delivery").delete(marker)
 
     async def acquire(self, names: list[str]) -> bool:
         """Try to claim the first unclaimed one of the entries ``names``; return whether this consumer has one."""
+        self._is_counted = True
+        try:
+            return await self._attempt(names)
+        except RequestFailed as error:
+            if self._must_count or error.code not in _CANNOT_COUNT:
+                raise
+        self._is_counted = False
+        return await self._attempt(names)
+
+    async def _attempt(self, names: list[str]) -> bool:
         self.name, self._candidates, self._owned = names[0], list(names), None
         if len(names) > 1:
             return await self._acquire_first(names)
@@ -73,20 +92,25 @@ class EntryClaim:
         """Send one transaction per entry without waiting. Each also deletes the ticket, so at most one succeeds."""
         await retry_call(partial(self.session.create, self._ticket, ephemeral=True), Code.NODEEXISTS, Code.NONODE)
         unsent = iter(names)
+        refusals: list[RequestFailed] = []
 
         async def try_next() -> None:
             name = next(unsent)  # Tasks may start in any order.
             try:
                 await self._add_claim(self.session.transaction().delete(self._ticket), name).commit()
-            except TransactionFailed:
+            except TransactionFailed as error:
                 self._candidates.remove(name)
+                if error.code in _CANNOT_COUNT:
+                    refusals.append(RequestFailed(error.code, error.path, error.reason))
             except RequestFailed:
                 tasks.cancel_scope.cancel()  # Otherwise a later entry could be claimed first, on the next connection.
 
         async with task_group() as tasks:
             for _ in names:
                 tasks.start_soon(try_next)
-        return await self._resolve_outcome()
+        if not (is_owned := await self._resolve_outcome()) and refusals:
+            raise refusals[0]
+        return is_owned
 
     @property
     def _ticket(self) -> str:
@@ -156,6 +180,6 @@ class EntryClaim:
             batch.set(self.entry_path, data, stat.version)
 
         try:
-            await self.release(cancel_delivery)
+            await self.release(cancel_delivery if self._is_counted else None)
         except (RequestFailed, LocalProtocolError):
             await self.release()
