@@ -4,7 +4,9 @@ import json
 import os
 import re
 import shlex
+import time
 import unicodedata
+from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 
 import pytest
@@ -15,6 +17,7 @@ from tests.bulk.scene import PRIVATE, PUBLISHED, REQUEST_BYTES, open_scene
 from tests.kit.launcher import Zookeeper, free_ports, java_missing
 from trioquorum.bulk import executor
 from trioquorum.cli import app
+from trioquorum.client import blocking
 from trioquorum.client.blocking import Client, Lock, TimedLease
 from trioquorum.client.recipes import TreeCache
 from trioquorum.errors import Code, RequestFailed
@@ -231,7 +234,7 @@ def test_outcome_after_a_lost_connection(scene, top, tmp_path, monkeypatch, is_a
 
 
 @pytest.mark.slow
-def test_fresh_cache_has_all_of_a_deploy_or_none(scene, top, tmp_path):
+def test_cache_has_all_of_a_deploy_or_none(scene, top, tmp_path):
     def deploy(number):
         expect(scene.run("deploy", fill(tmp_path, {str(name): b"%d" % number for name in range(60)}), top))
 
@@ -240,14 +243,34 @@ def test_fresh_cache_has_all_of_a_deploy_or_none(scene, top, tmp_path):
         async with TreeCache(client, top) as cache, trio.open_nursery() as tasks:
             tasks.start_soon(trio.to_thread.run_sync, lambda: [deploy(number) for number in range(1, 10)])
             async for nodes in cache.changes():
-                if cache.fresh:
-                    seen.append({node.data for path, node in nodes.items() if path != top})
-                    if b"9" in seen[-1]:
-                        break
+                seen.append({node.data for path, node in nodes.items() if path != top})
+                if b"9" in seen[-1]:
+                    break
         return seen
 
     deploy(0)
     assert {len(each) for each in scene.use(follow)} == {1}
+
+
+@pytest.mark.slow
+def test_thread_sees_all_of_a_deploy_or_none(scene, top, tmp_path, monkeypatch):
+    def deploy(number):
+        expect(scene.run("deploy", fill(tmp_path, {str(name): b"%d" % number for name in range(60)}), top))
+
+    def put_slowly(*arguments, put=TreeCache._put):
+        put(*arguments)
+        time.sleep(0.001)  # The reading thread runs between any two znodes.
+
+    deploy(0)
+    monkeypatch.setattr(TreeCache, "_put", put_slowly)
+    with Client(scene.hosts) as client, blocking.TreeCache(client, top) as cache, ThreadPoolExecutor(1) as pool:
+        deployed, seen = pool.submit(deploy, 1), set()
+        while seen != {b"1"}:
+            seen = {node.data for path, node in cache.nodes.items() if path != top}
+            assert len(seen) == 1
+            if deployed.done():
+                deployed.result()
+            time.sleep(0)
 
 
 def test_diff_prints_unified_differences(scene, top, tmp_path, monkeypatch):

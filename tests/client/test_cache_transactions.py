@@ -1,0 +1,67 @@
+"""A cache shows all changes of a transaction or none, and still advances under a constant writer."""
+
+from itertools import count
+
+import pytest
+import trio
+
+from tests.client.test_recipe_scale import open_clients, run
+from trioquorum.client.recipes import TreeCache
+
+PATHS = ["/t/a", "/t/b", "/t/b/c", "/t/b/c/d", "/t/b/c/d/e", "/t/b/c/d/e/f"]
+
+
+def write_all(client, paths, number):
+    batch = client.transaction()
+    for path in paths:
+        (batch.set if number else batch.create)(path, b"%d" % number)
+    return batch.commit()
+
+
+def find_values(nodes):
+    return {node.data for path, node in nodes.items() if path not in ("/t", "/t/busy")}
+
+
+async def write_constantly(client, paths):
+    for number in count(1):
+        await client.set(paths[number % len(paths)], b"%d" % number)
+        await trio.sleep(0.0002)
+
+
+@pytest.mark.parametrize("situation", ["quiet", "disconnected", pytest.param("busy", marks=pytest.mark.slow)])
+def test_callback_sees_whole_transactions(situation):
+    async def main():
+        seen = []
+        async with open_clients() as (client, traffic, other), trio.open_nursery() as tasks:
+            await write_all(other, ["/t", "/t/busy", *PATHS], 0)
+            cache = TreeCache(client, "/t", on_change=lambda *_: seen.append(find_values(cache.nodes)))
+            async with cache:
+                if situation == "busy":
+                    tasks.start_soon(write_constantly, other, ["/t/busy"])
+                for number in range(1, 6):
+                    if situation == "disconnected":
+                        traffic.disconnect()
+                    await write_all(other, PATHS, number)
+                    while find_values(cache.nodes) != {b"%d" % number}:
+                        await cache.changed()
+            tasks.cancel_scope.cancel()
+        assert {len(each) for each in seen} == {1}
+
+    run(0, main)
+
+
+@pytest.mark.slow
+def test_cache_starts_and_advances_under_a_constant_writer():
+    async def main():
+        async with open_clients() as (client, _, other), trio.open_nursery() as tasks:
+            await write_all(other, ["/t", *PATHS], 0)
+            tasks.start_soon(write_constantly, other, PATHS)
+            with trio.fail_after(0.2):
+                async with TreeCache(client, "/t") as cache:
+                    assert cache.nodes.keys() == {"/t", *PATHS}
+                    while min(map(int, find_values(cache.nodes))) < 200:
+                        await cache.changed()
+                    assert not cache.fresh
+            tasks.cancel_scope.cancel()
+
+    run(0, main)
