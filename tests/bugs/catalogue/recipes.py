@@ -97,7 +97,7 @@ semaphore_has_no_lock_and_no_recount = Bug(  # Either safeguard alone keeps the 
 )
 
 consumer_takes_an_entry_that_another_claimed = Bug(
-    edit("client.recipes.queue_claims:EntryClaim.acquire", "return self._owned", "return True"),
+    edit("client.recipes.queue_claims:EntryClaim._attempt", "return self._owned", "return True"),
     edit(
         "client.recipes.queues:Queue._try_claim",
         "place_at(claim.session, claim.path)",
