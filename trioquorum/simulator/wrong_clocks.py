@@ -51,7 +51,7 @@ async def _require_right_time(ensemble: MemoryEnsemble, rule: str) -> None:
     """Wait until the clocks have been compared, and check the timestamp of a new transaction."""
     await trio.sleep(SETTLE_TICKS * ensemble.peers[1].config.tick_time_ms / 1000 + SKEW_MS / 1000)
     leader = await ensemble.wait_serving()
-    async with ensemble.client(leader) as client:
+    async with ensemble.client() as client:
         earliest_ms = WALL_CLOCK_START_MS + 1000 * trio.current_time() - SKEW_MS
         stamped_ms = (await client.set("/", b"")).mtime
         latest_ms = WALL_CLOCK_START_MS + 1000 * trio.current_time() + SKEW_MS
