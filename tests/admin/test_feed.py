@@ -13,7 +13,7 @@ from trio.testing import lockstep_stream_pair
 from trio_websocket import ConnectionClosed, wrap_client_stream
 from typer.testing import CliRunner
 
-from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, decode_recording, frames, until
+from tests.admin.scene import HOST, WALL_MS, Scene, closed_with, decode_recording, decode_whole_recording, frames, until
 from trioquorum import cli, events as kinds
 from trioquorum.admin import feed
 from trioquorum.admin.event_file import PAST_FILE
@@ -325,12 +325,13 @@ def test_recording_contains_all_trace_events() -> None:
     same: list[str] = []
     assert simulate(plan, tell=same.append).failure is None
     assert lines == same
-    head, frames = decode_recording(file.getvalue(), len(lines))
+    head, frames = decode_whole_recording(file.getvalue())
     assert (head.recording, head.kind, head.title) == (1, "simulation", "seed 7")
     assert [member.id for member in head.members[:3]] == [1, 2, 3]
     events = [convert_frame(frame.frame) for frame in frames]
     times = [event.wall_ms for event in events if isinstance(event, EventFrame)]
-    assert len(times) == len(lines)
+    process_states = [frame for frame in frames if frame.frame["fact"].get("fault") == "process"]  # not in the trace
+    assert len(times) == len(lines) + len(process_states)
     assert times == sorted(times)
     found = {type(convert_event(event.fact)) for event in events if isinstance(event, EventFrame)}
     assert found >= {Elected, Established, Proposed, Committed}

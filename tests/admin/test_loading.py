@@ -148,7 +148,7 @@ async def test_status_reports_the_size_of_the_previous_tree(mode, tmp_path, nurs
 async def test_subtree_operation_fails_instead_of_losing_znode_types(tmp_path, nursery, autojump_clock):
     admin = Scene(tmp_path, nursery).admin
     admin.state.database = await load_with_secret()
-    subtrees = Subtrees(admin.inside, AdminLimits(), Limits(), admin.state, admin.auth)
+    subtrees = Subtrees(admin.inside, AdminLimits(), Limits(), admin.state, admin.auth, admin.histories)
     async with loading(admin.state.database):
         with pytest.raises(ConnectFailed, match="loading"):
             await subtrees._read_types({})

@@ -8,11 +8,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.admin.scene import decode_recording
+from tests.admin.scene import decode_whole_recording
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
@@ -20,7 +19,6 @@ from trioquorum.admin.feed import (
     AnyFrame,
     EventFrame,
     MemberInfo,
-    RecordedFrame,
     Recorder,
     RecordingHead,
     Sample,
@@ -180,7 +178,7 @@ def test_saved_recording_contains_feed_frames_in_order(opened: Watched, tmp_path
         opened.page.click("#save")
     download.value.save_as(tmp_path / "live.rec")
     data = (tmp_path / "live.rec").read_bytes()
-    head, recorded = whole(data)
+    head, recorded = decode_whole_recording(data)
     assert (head.recording, head.kind, [each.id for each in head.members]) == (1, "live", [1, 2, 3])
     frames: list[AnyFrame | None] = [convert_frame(each.frame) for each in recorded]
     kinds = [type(frame) for frame in frames]
@@ -188,22 +186,6 @@ def test_saved_recording_contains_feed_frames_in_order(opened: Watched, tmp_path
     times = [each.frame["wall_ms"] for each in recorded]
     assert times == sorted(times)
     assert all(isinstance(ms, int) for ms in times)
-
-
-def whole(data: bytes) -> tuple[RecordingHead, list[RecordedFrame]]:
-    """Decode a recording with an unknown number of frames."""
-    most = len(data)
-    least = 0
-    while least < most:
-        middle = (least + most) // 2
-        try:
-            return decode_recording(data, middle)
-        except msgspec.DecodeError as error:
-            if "truncated" in str(error):
-                most = middle
-            else:
-                least = middle + 1
-    return decode_recording(data, least)
 
 
 HEAD = encode(RecordingHead(recording=1, kind="live", title="<b>bold</b>", members=[member(1)]))
