@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.browser.editing import User, other_client
-from tests.browser.kit import expect_write, log_in
+from tests.browser.kit import log_in
 from trioquorum.wire.records import Acl, Perm
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -198,12 +198,7 @@ class Mix:
         user.page.evaluate("wire.trap = null; document.querySelector('dialog')?.close()")
 
         should_save = not is_obsolete and (held == "reply" or end == "release" or not is_trapped)
-        # A deletion whose plan has changed cannot tell whether it had begun.
-        allowed = ["saved"] if should_save else ["not-saved", *["partial"] * (action == "delete" and rival != "none")]
-        if (action, rival) == ("delete", "recreates") and end != "release":  # The confirmed znode is gone in any case.
-            expect_write(user.page, "another client has created one with the same path")
-            outcome = "not-saved"
-        assert outcome in allowed, user.writes.first.inner_text()
+        assert outcome == ("saved" if should_save else "not-saved"), user.writes.first.inner_text()
         for note in filter(None, (outcome == "saved" and note_mine, note_theirs)):
             note()
         self.check_tree()

@@ -27,9 +27,11 @@ window.WebSocket = class extends window.WebSocket {
     super(...given);
     this.addEventListener("message", (event) => {
       if (!this.held) return;
+      const text = new TextDecoder().decode(event.data);
+      if (text.startsWith('{"session"')) return; // A subtree operation writes only after the page has received this.
       event.stopImmediatePropagation();
       this.held.push(event.data);
-      const isProgress = new TextDecoder().decode(event.data).startsWith('{"progress"');
+      const isProgress = text.startsWith('{"progress"');
       wire.isSprung ||= this.url.endsWith("/subtree") ? !isProgress : new DataView(event.data).getInt32(0) === this.xid;
     });
   }

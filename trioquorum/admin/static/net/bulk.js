@@ -10,7 +10,10 @@ const RESUME = "the same action does the rest";
 /** The error of an operation that is unfinished, and may have made some of its changes. */
 export class PartlyDone extends Error {}
 
-/** @typedef {{signal?: AbortSignal, say?: (text: string) => void, upload?: Uint8Array}} Options `say` receives the progress. */
+/**
+ * `say` receives the progress. `onSession` receives the credentials of the operation's session before its first write.
+ * @typedef {{signal?: AbortSignal, say?: (text: string) => void, upload?: Uint8Array, onSession?: (credentials: any) => void}} Options
+ */
 
 /**
  * Run an operation that changes nothing, and return its result; `texts` has the parts of an exported file.
@@ -34,12 +37,18 @@ export async function planBulk(session, request, options = {}) {
   const plan = await queryBulk(session, request, options);
   const replan = () => queryBulk(session, request, { upload });
   const apply = async (running, isDone = async () => !(await replan()).steps) => {
+    let writer = null;
+    const onSession = (credentials) => { writer = credentials; };
     try {
-      await exchange(session, { ...request, go: true, confirmed: plan.fingerprint, partial: plan.failed > 0 }, { ...running, upload });
+      await exchange(session, { ...request, go: true, confirmed: plan.fingerprint, partial: plan.failed > 0 }, { ...running, upload, onSession });
     } catch (error) {
       if (error.code !== LOST) throw error;
+      if (!writer) throw new Error(`${error.message} before the first change`);
       running.say(`${error.message}. Finding out what was done…`);
-      const inspect = async () => ((await isDone()) ? "all" : (await replan()).fingerprint === plan.fingerprint ? "nothing" : "a part");
+      const inspect = async () => {
+        await session.closeOther(BigInt(writer.id), Uint8Array.from(writer.password));
+        return (await isDone()) ? "all" : (await replan()).fingerprint === plan.fingerprint ? "nothing" : "a part";
+      };
       const done = await session.readLatest(inspect).catch(({ message }) => {
         throw new UnknownOutcome(`${error.message}, and the outcome cannot be verified: ${message}`);
       });
@@ -50,7 +59,7 @@ export async function planBulk(session, request, options = {}) {
   return { ...plan, apply };
 }
 
-async function exchange(session, request, /** @type {Options} */ { signal, say, upload = new Uint8Array() }) {
+async function exchange(session, request, /** @type {Options} */ { signal, say, onSession, upload = new Uint8Array() }) {
   await session.connected();
   signal?.throwIfAborted();
   return new Promise((resolve, reject) => {
@@ -58,11 +67,16 @@ async function exchange(session, request, /** @type {Options} */ { signal, say, 
     const texts = [];
     const end = (settle, value) => {
       settle(value);
+      socket.onmessage = null; // A late message must not start the writes.
       session.removeEventListener("state", lose);
       socket.close();
     };
     const interrupt = (cause) => end(reject, Object.assign(new Error(cause), { code: LOST }));
     const lose = () => interrupt("The connection to the peer was lost");
+    const acknowledge = (credentials) => {
+      onSession(credentials);
+      socket.send("{}");
+    };
     signal?.addEventListener("abort", () => interrupt("It was stopped"), { once: true });
     session.addEventListener("state", lose); // A frozen peer keeps its connections; only the session's pings detect it.
     socket.binaryType = "arraybuffer";
@@ -75,6 +89,7 @@ async function exchange(session, request, /** @type {Options} */ { signal, say, 
       const reply = JSON.parse(new TextDecoder().decode(data));
       if ("text" in reply) texts.push(reply.text);
       else if (reply.progress) say?.(progressText(reply.progress));
+      else if (reply.session) acknowledge(reply.session);
       else if (reply.result) end(resolve, { ...reply.result, texts });
       else if (reply.unanswered) interrupt("The peer has lost its quorum");
       else end(reject, failureOf(reply));
