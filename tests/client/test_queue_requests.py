@@ -83,9 +83,12 @@ def test_job_beside_idle_workers(workers, job_s, requests_max):
     """The bounds are the requests that release 0.9.0 needed for all jobs and their puts."""
 
     async def scenario(scene):
+        async def work(_):
+            await trio.sleep(job_s)
+
         async def consume(node):
             async with scene.client(node) as client:
-                await Queue(client, "/q").run(lambda _: trio.sleep(job_s))
+                await Queue(client, "/q").run(work)
 
         for number in range(workers):
             scene.tasks.start_soon(consume, f"worker-{number}")

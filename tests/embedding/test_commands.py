@@ -29,6 +29,10 @@ WORKS = {
     "quota {login}": "no quota",
     "export /kept {login}": "value",
     "import {top}/export.json --to /imported {login}": "",
+    "deploy {top}/files /deployed {login}": "",
+    "diff /kept file:{top}/export.json {login}": "",
+    "copy /kept /copied {login}": "",
+    "move /moving /moved {login}": "",
     "prompt {login}": "kept",
     "history /kept --data-dir {data}": "created",
     "backup {top}/backup --data-dir {data}": "holds the tree",
@@ -56,9 +60,11 @@ def run(line):
 def places(tmp_path_factory):
     top, me = tmp_path_factory.mktemp("embedded"), f"127.0.0.1:{free_ports(1)[0]}"
     (top / "login").write_text("sasl:cluster:a-secret")
+    (top / "files").mkdir()
+    (top / "files/limit").write_text("10")
     instance = trioquorum.cluster(me, [me], top / "data", secret="a-secret", session_timeout_ms=10_000)
     with instance as client:
-        for path in ("/kept", "/changed", "/deleted"):
+        for path in ("/kept", "/changed", "/deleted", "/moving"):
             client.create(path, b"value")
         login = f"-E {me} --auth-file {top}/login"
         assert run(f"export /kept {top}/export.json {login}").exit_code == 0

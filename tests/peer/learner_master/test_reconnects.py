@@ -8,6 +8,7 @@ from tests.kit.raw_clients import PING, create, exists
 from tests.peer.parking import LINK_S, call, open_stage
 from trioquorum.errors import Code
 from trioquorum.events import LearnerLeft
+from trioquorum.peer.learner.following import Following
 from trioquorum.peer.learner_master import reconnects
 from trioquorum.zab.parking import Reason
 
@@ -60,8 +61,10 @@ async def test_first_read_waits_for_a_quorum(autojump_clock, home, options):
 @at_each(OTHER_HOMES)
 @pytest.mark.parametrize("fault", ["partition", "crash"])
 async def test_learner_that_keeps_no_connections_needs_no_quorum_and_none_are_kept(
-    autojump_clock, home, options, fault
+    autojump_clock, home, options, fault, monkeypatch
 ):
+    # A peer in ZooKeeper's dialect stands for a ZooKeeper server here, which does not confirm its leader.
+    monkeypatch.setattr(Following, "_may_have_successor", lambda _: False)
     async with open_stage(5, **options) as it:
         abandoned = await it.connect(2)
         it.ensemble.partition([2, 3, 4])
