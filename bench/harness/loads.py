@@ -1,4 +1,9 @@
-"""Loads on running ensembles (full speed, half speed, occasional requests and watches), and the figures of one run."""
+"""Loads on running ensembles (full speed, half speed, occasional requests and watches), and the figures of one run.
+
+A round of occasional requests has 67 requests, and nothing else is sent to the servers. Latency counts from the send,
+so it excludes the delay of the generator's own timer. CPU time is read from each server's CPU clock, and includes all
+threads and the heartbeats between the requests. The measured rounds must be warm, like those of any other load.
+"""
 
 import itertools
 import math

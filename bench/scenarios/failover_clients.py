@@ -1,4 +1,11 @@
-"""The cost of a failover to clients: disconnects, failed calls, and the time until thousands of sessions are served."""
+"""The cost of a failover to clients: disconnects, failed calls, and the time until thousands of sessions are served.
+
+Disconnects and failed calls are counts instead of times, so the JVMs are not warmed up again for them. etcd's writers
+use its HTTP gateway.
+
+The thousands of sessions are spread over all three servers, and each counts as served when it has completed a ``sync``.
+Like Java's client, a disconnected session pauses for up to a second before it reconnects and sets its watches again.
+"""
 
 import itertools
 import threading

@@ -1,4 +1,9 @@
-"""Lifecycle benchmarks: cold start, failover, and an empty follower joining."""
+"""Lifecycle benchmarks: cold start, failover, and an empty follower joining.
+
+Repeated failovers cannot warm up ZooKeeper, because each one replaces a JVM. So before each kill, the ensemble serves
+writes until all three JVMs are warm. As in production, they have then compiled their request path, but not their
+election code.
+"""
 
 import itertools
 import shutil

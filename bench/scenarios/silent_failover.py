@@ -1,4 +1,8 @@
-"""Failover after a leader has frozen, which closes no connection: the pause of writes, and the locks that are lost."""
+"""Failover after a leader has frozen, which closes no connection: the pause of writes, and the locks that are lost.
+
+The clients of ZooKeeper and trioquorum are trioquorum's own, and know all three servers. etcd's writers stay with one
+follower and repeat a write that times out, and its locks are held by ``etcdctl lock``.
+"""
 
 import subprocess
 from collections import defaultdict

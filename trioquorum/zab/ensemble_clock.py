@@ -13,6 +13,9 @@ that case the stopped voter may be the former leader, whose time is being contin
 Simpler rules fail. The median of the voters' clocks says nothing in a bare quorum of two. A time that never jumps would
 stay wrong for ever after a start with a wrong clock. A follower cannot just copy the time in a packet, because the
 packet may have waited through a pause, so ``ClockLink`` bounds its age.
+
+A follower has the time one round trip after it begins to serve. It keeps none across a restart, or under a leader that
+runs ZooKeeper or a release up to 0.10.0. As followers, those servers count as agreeing.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Set as AbstractSet
