@@ -5,8 +5,9 @@ from itertools import count
 import pytest
 import trio
 
-from tests.client.test_recipe_scale import open_clients, run
+from tests.client.traffic import open_clients
 from trioquorum.client.recipes import TreeCache
+from trioquorum.testing.seeded import run
 
 PATHS = ["/t/a", "/t/b", "/t/b/c", "/t/b/c/d", "/t/b/c/d/e", "/t/b/c/d/e/f"]
 
