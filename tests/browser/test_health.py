@@ -78,6 +78,7 @@ def test_top_and_clients_name_a_busy_client(opened, running, tmp_path):
                 break
             page.wait_for_timeout(50)
         expect(page.locator(".top-paths")).to_contain_text("/busy")
+        expect(page.locator("h3", has_text="Slowest")).to_contain_text("only while this tab is open")
         page.screenshot(path=tmp_path / "top.png")
         page.locator(".top-clients tr", has_text="digest:<b>ann:x").locator("a").click()
         cells = page.locator(".clients tbody tr td")

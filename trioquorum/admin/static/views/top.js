@@ -22,7 +22,7 @@ export function mount(root, { model, feeds, token }) {
   const note = new StaleNote();
   const clients = table("Busiest clients", "top-clients", ["Client", "Peer", "Requests/s", "Bytes/s", "Watches", "Identity"]);
   const paths = table("Busiest znodes", "top-paths", ["Path", "Writes/s", "Reads/s"]);
-  const slowest = table("Slowest requests of the last minute", "top-slowest", ["ms", "Queued", "Quorum", "Disk", "Request", "Path", "Client", "Peer"]);
+  const slowest = table("Slowest requests of the last minute, recorded only while this tab is open", "top-slowest", ["ms", "Queued", "Quorum", "Disk", "Request", "Path", "Client", "Peer"]);
   root.append(el("div", { class: "row" }, total, el("span", { class: "grow" }), el("label", {}, "Sort clients by ", order)),
     note.root, problems, clients.root, paths.root, slowest.root);
   let replies = [];
