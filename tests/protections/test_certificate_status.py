@@ -8,7 +8,7 @@ from tests.kit.command_line import run
 from tests.kit.launcher import wait_until
 from tests.kit.pki import ca, crl, leaf, write_files
 from tests.kit.processes import Ensemble
-from trioquorum.tools.monitor import status as status_module
+from trioquorum.tools.monitor import findings
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -41,7 +41,7 @@ def test_rolling_restart_repairs_one_server_at_a_time(tmp_path, monkeypatch):
             )
             if unrepaired:
                 with monkeypatch.context() as abandoned:
-                    abandoned.setattr(status_module, "ROLLING_RESTART_MS", 0)
+                    abandoned.setattr(findings, "ROLLING_RESTART_MS", 0)
                     assert strict_status(ensemble)[0] == 3
 
 

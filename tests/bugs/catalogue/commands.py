@@ -178,7 +178,7 @@ refusal_is_forgotten = Bug(
 )
 
 status_misses_an_unlisted_leader = Bug(
-    edit("tools.monitor.status:_has_hidden_leader_quorum", "if voters.up >= voters.config.voters", "if False"),
+    edit("tools.monitor.quorum_rules:_has_hidden_leader_quorum", "if voters.up >= voters.config.voters", "if False"),
     case(
         "== quorum",
         status.test_quorum_is_computed_over_all_members,

@@ -7,7 +7,7 @@ from tests.bugs.planting import Bug, edit, prepend
 from tests.cli.kinds import deployment, test_transitions as transitions
 from tests.cli.kinds.runner import run_cases
 
-STATUS = "tools.monitor.status"
+MONITOR = "tools.monitor"
 MARKS = ["nightly", "realtime"]
 
 
@@ -64,22 +64,22 @@ leader_without_clients_hides_its_role = Bug(
 )
 
 sessions_queries_the_leader_without_clients = Bug(
-    edit("tools.monitor.sessions:list_sessions", "not isinstance(peer, ClientlessLeader)", "True"),
+    edit("tools.monitor.sessions:list_sessions", "not peer.is_clientless_leader", "True"),
     case("sessions exits with 3", "leader-serves-no", "healthy", "sessions"),
 )
 
 status_ignores_the_tie_breaker = Bug(
-    edit(f"{STATUS}:_judge_quorum", "if has_oracle and", "if False and"),
+    edit(f"{MONITOR}.quorum_rules:judge_quorum", "if has_oracle and", "if False and"),
     case("`status --json` exits with 1", "tie-breaker", "degraded", "status"),
 )
 
 status_trusts_a_balanced_address = Bug(
-    edit(f"{STATUS}:_may_be_shared", "if only is not None and", "if False and"),
+    edit(f"{MONITOR}.status:_may_be_shared", "if only is not None and", "if False and"),
     case("[status]", "load-balancer", "healthy", "status"),
 )
 
 strict_accepts_a_voter_that_observes = Bug(
-    prepend(f"{STATUS}:_compare_roles", "return"),
+    prepend(f"{MONITOR}.findings:_check_observing_voter", "return"),
     FailingTest(
         "status --strict passed, but a write fails",
         transitions.test_strict_fails_while_a_needed_voter_runs_as_an_observer,

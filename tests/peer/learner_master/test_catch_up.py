@@ -17,7 +17,9 @@ from trioquorum.server.four_letter import NOT_SERVING
 from trioquorum.simulator.faulty_links import LinkFaults, MtuBlackHole
 from trioquorum.storage import database
 from trioquorum.testing import open_ensemble
-from trioquorum.tools.monitor.status import Target, _status
+from trioquorum.tools.monitor.findings import judge_ensemble
+from trioquorum.tools.monitor.replies import Replies, parse_replies
+from trioquorum.tools.monitor.targets import Target
 from trioquorum.transport import Address
 from trioquorum.zab import learner
 from trioquorum_transports.memory import MemoryNetwork
@@ -329,5 +331,6 @@ async def test_the_tree_of_a_failed_transfer_is_freed_without_the_garbage_collec
 
 def test_status_shows_the_progress_of_a_peer_that_is_catching_up():
     target = Target(id=1, client=Address("tcp", "127.0.0.1", 1))
-    status = _status(target, NOT_SERVING, f"{NOT_SERVING}zk_sync_received_bytes\t{1500 << 20}\n")
+    replies = Replies(srvr=NOT_SERVING, mntr=f"{NOT_SERVING}zk_sync_received_bytes\t{1500 << 20}\n")
+    (status,) = judge_ensemble([parse_replies(target, replies)], None, None).peers
     assert (status.role, status.problem) == ("not serving", "is catching up: has received 1,500.0 MiB so far")

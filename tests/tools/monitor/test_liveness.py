@@ -18,7 +18,8 @@ from trioquorum.config import load_peers_toml
 from trioquorum.events import Events
 from trioquorum.peer.run import serve
 from trioquorum.tools.monitor import status
-from trioquorum.tools.monitor.status import Target, choose_address, ensemble_status
+from trioquorum.tools.monitor.status import ensemble_status
+from trioquorum.tools.monitor.targets import Target, choose_address
 from trioquorum.tools.takeover import checks
 from trioquorum.tools.takeover.rolling_replace import Migration, Steps, Stuck
 from trioquorum.transport import Address

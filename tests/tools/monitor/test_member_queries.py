@@ -4,7 +4,9 @@ import pytest
 import trio
 
 from trioquorum.tools.monitor import status
-from trioquorum.tools.monitor.status import PeerStatus, Target
+from trioquorum.tools.monitor.observation import Observation
+from trioquorum.tools.monitor.quorum_rules import _has_quorum
+from trioquorum.tools.monitor.targets import Target
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member, QuorumConfig
 
@@ -45,5 +47,5 @@ def test_port_is_guessed_only_for_a_member_without_a_client_address(monkeypatch)
 
 def test_follower_is_not_believed_if_even_the_silent_voters_would_not_complete_a_quorum():
     roles = ["follower", "unreachable", "observer", "observer", "observer"]
-    peers = [PeerStatus(id=sid, address=f"{sid}.test:2181", role=role) for sid, role in enumerate(roles, 1)]
-    assert status._has_quorum(peers, QuorumConfig(member(sid, f"{sid}.test") for sid in range(1, 6))) is False
+    peers = [Observation(id=sid, address=f"{sid}.test:2181", role=role) for sid, role in enumerate(roles, 1)]
+    assert _has_quorum(peers, QuorumConfig(member(sid, f"{sid}.test") for sid in range(1, 6))) is False

@@ -2,18 +2,21 @@
 
 import pytest
 
-from trioquorum.tools.monitor.status import CertificateRefusal, PeerStatus, _has_quorum
+from trioquorum.tools.monitor.observation import Finding, Kind, Observation
+from trioquorum.tools.monitor.quorum_rules import _has_quorum
 from trioquorum.zab.quorum import Member, QuorumConfig
 
 ROLES = {"down": "unreachable", "refused": "unreachable", "looking": "not serving"}
 
 
-def parse_peer(sid: int, word: str) -> PeerStatus:
-    """Build a status from a role. ``leader:2`` counts two followers; a later leader has a higher zxid."""
+def parse_peer(sid: int, word: str) -> Observation:
+    """Build an observation from a role. ``leader:2`` counts two followers; a later leader has a higher zxid."""
     name, _, count = word.partition(":")
-    kind = CertificateRefusal if name == "refused" else PeerStatus
+    failure = Finding(Kind.CERTIFICATE_REFUSED, "refused") if name == "refused" else None
     synced = int(count) if count else None
-    return kind(id=sid, address=f"h{sid}", role=ROLES.get(name, name), zxid=hex(sid), synced_followers=synced)
+    return Observation(
+        id=sid, address=f"h{sid}", role=ROLES.get(name, name), failure=failure, zxid=sid, synced_followers=synced
+    )
 
 
 @pytest.mark.parametrize(

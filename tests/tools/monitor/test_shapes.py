@@ -8,7 +8,8 @@ from tests.kit.command_line import run
 from tests.tools.monitor.fake_servers import NEWER, NOT_SERVING, conf, leading, peers, serving
 from trioquorum.tools.monitor import discovery, status
 from trioquorum.tools.monitor.named_addresses import NamedAddress
-from trioquorum.tools.monitor.status import Target, ensemble_status
+from trioquorum.tools.monitor.status import ensemble_status
+from trioquorum.tools.monitor.targets import Target
 from trioquorum.zab.reconfig import parse_config
 
 pytestmark = pytest.mark.realtime

@@ -16,7 +16,8 @@ from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings
 from trioquorum.server.tls.contexts import server_context
 from trioquorum.tools.monitor.discovery import read_ensemble_file
-from trioquorum.tools.monitor.status import Target, ensemble_status
+from trioquorum.tools.monitor.status import ensemble_status
+from trioquorum.tools.monitor.targets import Target
 from trioquorum.transport import Address
 
 pytestmark = pytest.mark.realtime
