@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from tests.kit.samples import sample
 from trioquorum import Server
 from trioquorum.bulk import executor, planner
-from trioquorum.cli import app, znodes
+from trioquorum.cli import app, plans
 from trioquorum.client import batcher
 
 pytestmark = pytest.mark.realtime
@@ -194,7 +194,7 @@ def test_history_prints_the_command_that_undoes_a_recursive_delete(scene):
 @pytest.mark.slow
 def test_a_long_undo_shows_totals_first_and_progress_and_can_be_resumed(scene, monkeypatch):
     monkeypatch.setattr(batcher, "OPERATIONS_MAX", 50)
-    monkeypatch.setattr(znodes, "PROGRESS_S", 0)
+    monkeypatch.setattr(plans, "PROGRESS_S", 0)
     batch = scene.client.transaction()
     for path in ("/long", *(f"/long/{number}" for number in range(149))):
         batch.create(path)

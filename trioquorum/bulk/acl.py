@@ -27,22 +27,13 @@ from trioquorum.bulk import preflight
 from trioquorum.bulk.executor import StepFailed
 from trioquorum.bulk.operations import OnRead, require_user_path
 from trioquorum.bulk.reads import read_subtree
-from trioquorum.bulk.types import (
-    SYSTEM,
-    Caller,
-    CurrentZnode,
-    Plan,
-    Step,
-    TargetZnode,
-    acl_entries,
-    is_masked,
-    mask_hashes,
-)
+from trioquorum.bulk.types import Caller, CurrentZnode, Plan, Step, TargetZnode, acl_entries, is_masked, mask_hashes
 from trioquorum.client import Client
 from trioquorum.client.batcher import ATTEMPTS_MAX, reconnect
 from trioquorum.client.failures import FailureKind, classify
 from trioquorum.client.walk import IN_FLIGHT_MAX, call_for_each, join
 from trioquorum.errors import Code, RequestFailed
+from trioquorum.tree.paths import SYSTEM
 from trioquorum.wire.records import Acl, Perm, Stat
 
 CONFLICTS_MAX: Final = 20

@@ -16,11 +16,11 @@ from trioquorum.bulk import operations, preflight
 from trioquorum.bulk.planner import LARGE_BYTES, make_plan
 from trioquorum.bulk.preflight import OperationRefused
 from trioquorum.bulk.reads import read_subtree
-from trioquorum.bulk.types import SYSTEM, Caller, CurrentZnode, Plan, Step, TargetZnode
+from trioquorum.bulk.types import Caller, CurrentZnode, Plan, Step, TargetZnode
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each
 from trioquorum.errors import Code
-from trioquorum.tree.paths import parent_of
+from trioquorum.tree.paths import SYSTEM, parent_of
 
 LEASE_RECORD: Final = "/lease_holder"
 """The end of the path of a ``TimedLease``'s znode, which is the only lock that is not ephemeral."""

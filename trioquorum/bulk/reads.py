@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from trioquorum.bulk.types import SEQUENCE_SUFFIX, SYSTEM, UNFINISHED, CurrentZnode, TargetZnode
+from trioquorum.bulk.types import SEQUENCE_SUFFIX, UNFINISHED, CurrentZnode, TargetZnode
 from trioquorum.client.walk import call_for_each, join
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.tree.paths import parent_of
+from trioquorum.tree.paths import SYSTEM, parent_of
 from trioquorum.wire.records import Acl
 
 if TYPE_CHECKING:

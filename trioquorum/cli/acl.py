@@ -9,8 +9,8 @@ from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.interrupts import deferring_interrupts
 from trioquorum.cli.request_errors import exit_with, explain_error
-from trioquorum.cli.shared import print_json
-from trioquorum.cli.znodes import AsJson, ZnodePath, check_version, print_text
+from trioquorum.cli.shared import JsonOption, print_json, print_text
+from trioquorum.cli.znode_options import ZnodePath, check_version
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import describe_acl
 from trioquorum.process.printable import printable
@@ -45,7 +45,7 @@ async def acl(
             "--version", help="Require this ACL version [default: any].", show_default=False, callback=check_version
         ),
     ] = -1,
-    as_json: AsJson = False,
+    as_json: JsonOption = False,
     recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Also change all descendants.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", "-n", help="Only show what would be done.")] = False,
     add: Add = None,

@@ -10,13 +10,13 @@ from typing import Final
 import trio
 
 from trioquorum.bulk.acl import AclPlan
-from trioquorum.bulk.types import SYSTEM
-from trioquorum.cli.past import warn
+from trioquorum.cli.shared import warn
 from trioquorum.cli.znode_types import query_kind
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each, join
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.process.printable import printable
+from trioquorum.tree.paths import SYSTEM
 from trioquorum.wire.records import Acl, Perm, Stat
 
 NAMED_MAX: Final = 100

@@ -7,11 +7,11 @@ import typer
 
 from trioquorum.bulk.operations import plan_copy, require_complete
 from trioquorum.bulk.types import CurrentZnode, Plan
-from trioquorum.cli import znodes
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.interrupts import deferring_interrupts
 from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, exit_code_for, identify_caller
-from trioquorum.cli.shared import DryRun
+from trioquorum.cli.shared import DryRun, JsonOption
+from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.cli.znode_types import NoTypes, count_unknown_types, read_types
 from trioquorum.errors import ConfigError, RequestFailed
 
@@ -21,13 +21,13 @@ def _build_command(name: str, help_text: str) -> Callable[..., Awaitable[None]]:
 
     async def command(
         context: CommandContext,
-        path: znodes.ZnodePath,
+        path: ZnodePath,
         target: Annotated[str, typer.Argument(help="The znode to create. Its parent must exist.")],
         dry_run: DryRun = False,
         everything: ListAll = False,
         no_sequences: NoSequences = False,
         no_types: NoTypes = False,
-        as_json: znodes.AsJson = False,
+        as_json: JsonOption = False,
     ) -> None:
         client, originals = context.client, dict[str, CurrentZnode]()
 

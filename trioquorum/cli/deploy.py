@@ -8,14 +8,14 @@ import typer
 
 from trioquorum.bulk.deploy import TooLargeForOneRequest, plan_deploy
 from trioquorum.bulk.executor import OutcomeUnknown, StepFailed
-from trioquorum.cli import znodes
 from trioquorum.cli.command_context import CommandContext, run_with_client
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.interrupts import deferring_interrupts
-from trioquorum.cli.past import PastSource, reporting_history_errors, warn
+from trioquorum.cli.past import PastSource, reporting_history_errors
 from trioquorum.cli.plans import ListAll, PlanRunner, exit_code_for, identify_caller
-from trioquorum.cli.shared import DryRun
+from trioquorum.cli.shared import DryRun, warn
 from trioquorum.cli.sources import Source, find_local_kind, read_source
+from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.cli.znode_types import read_lock_types
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.wire.zxid import hexadecimal
@@ -24,7 +24,7 @@ from trioquorum.wire.zxid import hexadecimal
 def deploy(
     options: ConnectionOptions,
     directory: Annotated[Path, typer.Argument(help="A directory with one file for each znode.")],
-    path: znodes.ZnodePath,
+    path: ZnodePath,
     prune: Annotated[bool, typer.Option("--prune", help="Also delete the znodes that have no file.")] = False,
     dry_run: DryRun = False,
     in_steps: Annotated[

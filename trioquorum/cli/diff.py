@@ -12,12 +12,11 @@ from msgspec.structs import replace
 
 from trioquorum.bulk.deploy import find_locks
 from trioquorum.bulk.types import TargetZnode, acl_entries
-from trioquorum.cli import znodes
 from trioquorum.cli.at_option import DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
-from trioquorum.cli.past import reporting_history_errors, warn
+from trioquorum.cli.past import reporting_history_errors
 from trioquorum.cli.request_errors import ClientExit, exit_with
-from trioquorum.cli.shared import WHEN, counted, print_json
+from trioquorum.cli.shared import WHEN, counted, print_json, print_text, warn
 from trioquorum.cli.sources import Source, Subtree, find_local_kind, read_source
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.offline.json_format import Json, describe_acl, describe_data
@@ -166,9 +165,9 @@ def _print_difference(difference: Json, first: str, second: str) -> None:
     change, path = difference["change"], difference["path"]
     old, new = (word if path == ROOT else word.rstrip("/") + path for word in (first, second))
     if change == "unreadable":
-        znodes.print_text(f"Cannot compare {old} and {new}: {difference['why']}")
+        print_text(f"Cannot compare {old} and {new}: {difference['why']}")
         return
     suffix = " (ACL)" if change == "acl" else ""
     header = [f"--- {'/dev/null' if change == 'added' else old}", f"+++ {'/dev/null' if change == 'removed' else new}"]
     for line in (*(each + suffix for each in header), *difference["diff"]):
-        znodes.print_text(line)
+        print_text(line)

@@ -4,11 +4,11 @@ from typing import Annotated, Final
 
 import typer
 
-from trioquorum.cli import znodes
 from trioquorum.cli.at_option import DataDir, DataLogDir
 from trioquorum.cli.connection import ConnectionOptions
-from trioquorum.cli.past import PastSource, reporting_history_errors, resolve_moment, warn
-from trioquorum.cli.shared import WHEN, counted, print_json
+from trioquorum.cli.past import PastSource, reporting_history_errors, resolve_moment
+from trioquorum.cli.shared import WHEN, counted, print_json, warn
+from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.errors import ConfigError
 from trioquorum.offline.json_format import Json
 from trioquorum.past.history import COUNT, HistoryQuery
@@ -31,7 +31,7 @@ COLLAPSED_MIN: Final = 50
 
 def history(
     options: ConnectionOptions,
-    path: znodes.ZnodePath,
+    path: ZnodePath,
     below: Annotated[bool, typer.Option("--below", help="Include all descendants.")] = False,
     since: Annotated[str, typer.Option(metavar="TIME", help="Only this recent period, like 2h or 30m.")] = "",
     first: Annotated[str, typer.Option("--from", metavar="WHEN", help=f"Start at {WHEN}.")] = "",

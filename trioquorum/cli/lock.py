@@ -9,7 +9,7 @@ import typer
 
 from trioquorum.cli.connection import WAIT_S_MAX, ConnectionOptions
 from trioquorum.cli.request_errors import exit_with, reporting_request_errors
-from trioquorum.cli.znodes import complete_path
+from trioquorum.cli.znode_options import complete_path
 from trioquorum.portable.processes import CAN_EXEC
 from trioquorum.process.lifecycle import Exit
 from trioquorum.process.printable import printable

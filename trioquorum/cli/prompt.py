@@ -25,7 +25,7 @@ from trioquorum.cli.past import random_session_timeout_ms
 from trioquorum.cli.prompt_syntax import split_line
 from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.signatures import INHERIT_OPTIONS, build_command, command_signature
-from trioquorum.cli.znodes import paths
+from trioquorum.cli.znode_options import paths
 from trioquorum.client import Client, State
 from trioquorum.config.text_file import decode_text, require_decoded, require_line_feeds
 from trioquorum.errors import ConfigError, TrioquorumError

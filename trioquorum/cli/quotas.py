@@ -7,11 +7,11 @@ import trio
 import typer
 
 from trioquorum.bulk.preflight import NO_VERSION
-from trioquorum.cli import znodes
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.request_errors import ClientExit, exit_with
-from trioquorum.cli.shared import print_json
+from trioquorum.cli.shared import print_json, print_text
 from trioquorum.cli.table import FittingTable, Line, console
+from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.client import Client
 from trioquorum.client.walk import walk
 from trioquorum.errors import Code, ConfigError, RequestFailed
@@ -39,7 +39,7 @@ PROBE_PATH: Final = f"{QUOTA}/trioquorum-enforcement-probe"
 
 async def quota(
     context: CommandContext,
-    path: znodes.ZnodePath = "/",
+    path: ZnodePath = "/",
     count: Annotated[int | None, typer.Option(help="Limit the number of znodes; -1 removes it.", min=-1)] = None,
     size: Annotated[
         int | None, typer.Option("--bytes", help="Limit the size of the data; -1 removes it.", min=-1)
@@ -87,7 +87,7 @@ async def quota(
         lines = [Line(cells=[printable(row["path"]), *(row[key] for key in list(COLUMNS)[1:])]) for row in rows]
         console(highlight=False).print(FittingTable(list(COLUMNS.values()), lines, with_problems=False))
     else:
-        znodes.print_text(f"no quota applies at or below {path}")
+        print_text(f"no quota applies at or below {path}")
 
 
 async def _quota_paths(client: Client) -> list[str]:

@@ -11,15 +11,13 @@ import typer
 from trioquorum.bulk.acl import AclChange, AclPlan, apply_acl, plan_acl
 from trioquorum.bulk.executor import StepFailed
 from trioquorum.bulk.types import Caller
-from trioquorum.cli import znodes
 from trioquorum.cli.acl_warnings import warn_about_plan
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.history import print_difference
-from trioquorum.cli.past import warn
 from trioquorum.cli.plans import identify_caller
 from trioquorum.cli.request_errors import ClientExit, exit_with, explain_error
-from trioquorum.cli.shared import counted, print_json
+from trioquorum.cli.shared import PROGRESS_S, counted, print_json, print_text, warn
 from trioquorum.cli.table import console
 from trioquorum.client import Client
 from trioquorum.errors import Code
@@ -46,9 +44,9 @@ async def change_subtree(
             if as_json:
                 print_json({"path": path, "do": None, "why": reason})
             else:
-                znodes.print_text(f"skipping {path}: {reason}")
+                print_text(f"skipping {path}: {reason}")
     verb = "would change" if dry_run else "changed"
-    znodes.print_text(f"{verb} the ACL of {_znodes(changed)} at {top}", err=as_json)
+    print_text(f"{verb} the ACL of {_znodes(changed)} at {top}", err=as_json)
     if plan.unverified or Code.NOAUTH in plan.failed.values():
         advice = "--auth-file gives your identity, and a superuser may verify and change every ACL"
         exit_with(ClientExit.NOT_ALLOWED, f"{_znodes(len(plan.left))} could not be changed or verified; {advice}")
@@ -62,7 +60,7 @@ async def _list_changes(plan: AclPlan, *, as_json: bool) -> int:
     change = plan.change
     for title, entries in (("remove", change.remove), ("set" if change.replaces else "add", change.add)):
         for entry in describe_acl(list(entries)) or ():
-            znodes.print_text(f"entry to {title}: {entry}", err=as_json)
+            print_text(f"entry to {title}: {entry}", err=as_json)
     for step in reversed(plan.steps):
         await trio.lowlevel.checkpoint()  # The session needs its heartbeats, however long the list is.
         before = plan.found[step.path].acl
@@ -70,7 +68,7 @@ async def _list_changes(plan: AclPlan, *, as_json: bool) -> int:
         if as_json:
             print_json({"path": step.path, "do": "acl"} | difference)
         else:
-            znodes.print_text(f"would change the ACL of {step.path}")
+            print_text(f"would change the ACL of {step.path}")
             print_difference(difference)
     return len(plan.steps)
 
@@ -112,7 +110,7 @@ def _counting(verb: str, total: int | None) -> Iterator[Callable[[], object]]:
     def count() -> None:
         nonlocal done, reported_at
         done += 1
-        if trio.current_time() - reported_at >= znodes.PROGRESS_S:
+        if trio.current_time() - reported_at >= PROGRESS_S:
             reported_at = trio.current_time()
             of_total = f", of {total:,}" if total and done <= total else ""  # New znodes can exceed the plan's total.
             typer.echo(f"{_znodes(done)} {verb}{of_total}", err=True)

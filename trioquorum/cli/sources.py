@@ -9,7 +9,7 @@ from trioquorum.bulk.directory_format import read_directory
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import target_from_history, without_ephemerals
 from trioquorum.bulk.reads import read_subtree
-from trioquorum.bulk.types import SYSTEM, TargetZnode
+from trioquorum.bulk.types import TargetZnode
 from trioquorum.cli.command_context import CommandContext, run_with_client
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.interrupts import deferring_interrupts
@@ -20,7 +20,7 @@ from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.offline.json_format import Json, is_below
 from trioquorum.process.printable import printable
 from trioquorum.storage.contents import BACKUP_MANIFEST, Kind, inspect_directory
-from trioquorum.tree.paths import validate_path
+from trioquorum.tree.paths import SYSTEM, validate_path
 
 
 class Source(msgspec.Struct, frozen=True):
