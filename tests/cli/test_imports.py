@@ -6,23 +6,41 @@ A late import blocks the event loop, fails without free file descriptors, and mi
 import re
 import subprocess
 import sys
+from pkgutil import iter_modules
 
 import pytest
 
 from tests.kit.launcher import four_letter, free_ports
+from tests.kit.module_names import find_missing_modules, select_modules
 from tests.kit.processes import Ensemble
+from trioquorum import admin
+from trioquorum.admin import settings as admin_settings
 from trioquorum.config import FOUR_LETTER_WORDS
 
 pytestmark = pytest.mark.realtime
 
-NEVER = (
-    r"pydantic|rich|pygments|kazoo|greenlet|structlog|asyncio|dns|importlib\.metadata|trioquorum\.(simulator|testing)"
-)
-TLS = r"cryptography|trioquorum\.(server|peer)\.(tls\w*|key_stores|certificate_checks)"
-XML = r"javaproperties|xml"
-ADMIN = r"h11|trioquorum\.(admin\.(?!settings)\w+|monitor|backup)"
-WEBSOCKET = r"trio_websocket|wsproto|trioquorum_transports\.websocket"
-NOT_IN_A_PLAIN_PEER = rf"{NEVER}|{XML}|{TLS}|{ADMIN}|{WEBSOCKET}|trioquorum\.config\.zookeeper"
+NEVER = ["pydantic", "rich", "pygments", "kazoo", "greenlet", "structlog", "asyncio", "dns", "importlib.metadata"]
+NEVER += ["trioquorum.simulator", "trioquorum.testing"]
+TLS = ["cryptography", "trioquorum.server.tls", "trioquorum.peer.links.tls", "trioquorum.peer.links.tls_link"]
+XML = ["javaproperties", "xml"]
+ADMIN = [
+    each.name for each in iter_modules(admin.__path__, f"{admin.__name__}.") if each.name != admin_settings.__name__
+]
+WEBSOCKET = ["trio_websocket", "wsproto", "trioquorum_transports.websocket"]
+NOT_IN_A_PLAIN_PEER = [*NEVER, *XML, *TLS, *ADMIN, *WEBSOCKET, "h11", "trioquorum.tools", "trioquorum.config.zookeeper"]
+NOT_IN_LS = [
+    *NEVER,
+    "trioquorum.admin",
+    "trioquorum.cli.past",
+    "trioquorum.cli.prompt",
+    "trioquorum.client.recipes",
+    "trioquorum.config",
+    "trioquorum.peer",
+    "trioquorum.pipeline",
+    "trioquorum.server",
+    "trioquorum.storage",
+    "trioquorum.tools",
+]
 
 REPORT_AT_EXIT = "import atexit, sys; atexit.register(lambda: print('modules:', *sys.modules))\n"
 MAIN = "from trioquorum.cli import main; main()"
@@ -36,10 +54,10 @@ sys.meta_path.insert(0, Finder)
 """
 
 
-def loaded(output: str, pattern: str) -> list[str]:
-    """Return the modules that a process reported at its exit, and that are or belong to a match of ``pattern``."""
+def loaded(output: str, names: list[str]) -> list[str]:
+    """Return the modules that a process reported at its exit, and that are one of ``names`` or inside one."""
     (line,) = re.findall(r"^modules: (.*)", output, re.MULTILINE)
-    return [name for name in line.split() if re.match(rf"({pattern})(\.|$)", name)]
+    return select_modules(line.split(), names)
 
 
 def run(program: str, *words: str) -> str:
@@ -65,11 +83,15 @@ def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
         for i in list(ensemble.processes):
             ensemble.stop(i)
     assert listed.startswith("zookeeper\n")
-    unused = r"trioquorum\.(peer|server|pipeline|storage|admin|config|monitor|client\.recipes|cli\.(past|prompt))"
-    assert loaded(listed, f"{NEVER}|{unused}") == []
+    assert loaded(listed, NOT_IN_LS) == []
     for i, offset in started.items():
         assert re.findall(rb"importing (.*)", ensemble.log(i).read_bytes()[offset:]) == []
-        assert loaded(ensemble.log(i).read_text(), rf"{NOT_IN_A_PLAIN_PEER}|anyio|trioquorum\.client") == []
+        assert loaded(ensemble.log(i).read_text(), [*NOT_IN_A_PLAIN_PEER, "anyio", "trioquorum.client"]) == []
+
+
+def test_forbidden_modules_exist():
+    assert ADMIN
+    assert find_missing_modules([*NOT_IN_A_PLAIN_PEER, *NOT_IN_LS]) == []
 
 
 def test_help_imports_no_properties_parser():
@@ -80,6 +102,6 @@ def test_help_imports_no_properties_parser():
 @pytest.mark.slow
 def test_embedded_peer_imports_only_what_it_uses(peer, tmp_path):
     output = run(f"import trioquorum\nwith trioquorum.{peer}: pass", str(tmp_path), f"127.0.0.1:{free_ports(1)[0]}")
-    assert loaded(output, r"trioquorum\.peer\.run")
-    assert loaded(output, r"encodings\.utf_16"), "a request with a surrogate pair would import the codec"
-    assert loaded(output, rf"{NOT_IN_A_PLAIN_PEER}|typer|trioquorum\.cli") == []
+    assert loaded(output, ["trioquorum.peer.run"])
+    assert loaded(output, ["encodings.utf_16"]), "a request with a surrogate pair would import the codec"
+    assert loaded(output, [*NOT_IN_A_PLAIN_PEER, "typer", "trioquorum.cli"]) == []

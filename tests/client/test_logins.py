@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.kit.command_line import run
+from tests.kit.module_names import select_modules
 from trioquorum.client import ConfigError, Kerberos, connect, connect_tcp
 from trioquorum.client.connecting.servers import Server
 from trioquorum.client.connector import use_members
@@ -18,13 +19,15 @@ import sys
 from trioquorum.client import connect_tcp
 import trioquorum.client.blocking, trioquorum.cli.request_errors
 connect_tcp("127.0.0.1", sasl=("name", "password"))
-print([name for name in sys.modules if "gssapi" in name or "kerberos" in name or "keytab" in name])
+print(*sys.modules)
 """
 
 
 @pytest.mark.slow
 def test_client_without_kerberos_imports_none_of_its_code():
-    assert subprocess.check_output([sys.executable, "-c", PASSWORD_CLIENT], text=True, timeout=60) == "[]\n"
+    loaded = subprocess.check_output([sys.executable, "-c", PASSWORD_CLIENT], text=True, timeout=60).split()
+    assert select_modules(loaded, ["trioquorum.client.login.kerberos", "trioquorum.client.login.keytab"]) == []
+    assert [name for name in loaded if "gssapi" in name or "kerberos" in name or "keytab" in name] == []
 
 
 def test_missing_extra_is_a_configuration_error(monkeypatch, tmp_path):

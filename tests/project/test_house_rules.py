@@ -2,10 +2,13 @@
 
 import ast
 import re
+import tomllib
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+
+from tests.kit.module_names import find_missing_modules
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ["trioquorum", "transports"]
@@ -91,6 +94,22 @@ def test_test_modules_are_not_imported() -> None:
     sources = {name(file): file.read_text() for file in modules("tests", "bench", "ops")}
     importers = [file for file, source in sources.items() if mention.search(source) and imports_test_module(source)]
     assert [file for file in importers if not file.startswith(RERUNS_OTHER_TESTS)] == []
+
+
+def test_import_rules_name_only_existing_modules() -> None:
+    """The import linter ignores a forbidden module or an optional layer that does not exist."""
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"]
+    keys = ("forbidden_modules", "layers", "protected_modules", "allowed_importers")
+    entries = [entry for contract in contracts for key in keys for entry in contract.get(key, ())]
+    names = re.findall(r"\w+(?:\.\w+)*", " ".join(entries))
+    assert "trioquorum.cli" in names
+    assert find_missing_modules(names) == []
+
+
+def test_outdated_module_name_is_recognized() -> None:
+    existing = ["trioquorum", "trioquorum.cli", "trioquorum.errors", "trioquorum_transports.tcp", "uninstalled.package"]
+    outdated = ["trioquorum.renamed", "trioquorum.errors.renamed", "trioquorum_transports.renamed"]
+    assert find_missing_modules([*existing, *outdated]) == outdated
 
 
 @pytest.mark.slow
