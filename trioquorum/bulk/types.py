@@ -12,8 +12,6 @@ from trioquorum.client.batcher import ENTRY_BYTES, take_batch
 from trioquorum.errors import Code
 from trioquorum.wire.records import Acl, Perm, Stat
 
-SYSTEM: Final = "/zookeeper"
-
 UNFINISHED: Final = Acl(0, "ip", "0.0.0.0/32")
 """The ACL entry that marks a znode as the work of an unfinished plan. It grants nothing."""
 
