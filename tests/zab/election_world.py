@@ -54,7 +54,7 @@ class World:
         self.effects: list[tuple[int, Effect]] = []
         self.cut: set[tuple[int, int]] = set()  # sender and receiver whose messages are lost
 
-    def look(self, sid: int, *, strict: bool = False, withdrawn: bool = False) -> None:
+    def look(self, sid: int, *, strict: bool = False, withdrawn: bool = False, extra_settle_ms: int = 0) -> None:
         """Start an election on peer ``sid``, starting the peer first if necessary."""
         if sid not in self.machines:
             self.machines[sid] = Election(sid, self.config, **self._resend_ms)
@@ -63,8 +63,10 @@ class World:
                 if other != sid:
                     self.wire += [(other, sid, each.note) for each in machine.link_up(sid) if isinstance(each, Send)]
         self.done.pop(sid, None)
-        machine = self.machines[sid]
-        self._perform(sid, machine.start_round(self.zxids[sid], self.epochs[sid], strict=strict, withdrawn=withdrawn))
+        effects = self.machines[sid].start_round(
+            self.zxids[sid], self.epochs[sid], strict=strict, withdrawn=withdrawn, extra_settle_ms=extra_settle_ms
+        )
+        self._perform(sid, effects)
 
     def crash(self, sid: int) -> None:
         self.machines.pop(sid)

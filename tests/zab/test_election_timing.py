@@ -123,16 +123,14 @@ def test_longer_wait_for_a_better_vote_ends_although_a_voter_abandons_every_roun
     world.zxids[3] = 5
     for sid in (1, 2, 3):
         world.machines[sid] = Election(sid, world.config, resend_ms_max=resend_ms_max)
-        world.machines[sid].extra_settle_ms = extra_ms
-    world.look = lambda sid: World.look(world, sid, withdrawn=sid == 3)
+    world.look = lambda sid: World.look(world, sid, withdrawn=sid == 3, extra_settle_ms=extra_ms)
     elect(world, {1: 0, 2: 0, 3: 0}, defaultdict(lambda: delay_ms))
     assert [world.machines[sid].state for sid in (1, 2)] == [PeerState.FOLLOWING, PeerState.LEADING]
 
 
 def test_joining_a_round_before_a_quorum_agrees_keeps_the_longer_wait():
     world = World(QuorumConfig(members([1, 2, 3])))
-    world.look(1)
-    world.machines[1].extra_settle_ms = EXTRA_SETTLE_MS_FIRST
+    world.look(1, extra_settle_ms=EXTRA_SETTLE_MS_FIRST)
     world.look(2)
     world.wire.clear()
     world.look(2)

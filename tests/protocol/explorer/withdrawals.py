@@ -70,9 +70,11 @@ class WithdrawingVoter(Voter):
     def look(self, strict=False):
         withdrawn = self.policy.take_withdrawal(0) is not None
         self.timeouts_left = WITHDRAWAL_TIMEOUTS * withdrawn
-        self.machine.extra_settle_ms = self.policy.extra_settle_ms
         strict, self.strict_next = strict or self.strict_next, False
-        self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid), strict=strict, withdrawn=withdrawn))
+        epoch, extra_ms = zxid_epoch(self.zxid), self.policy.extra_settle_ms
+        self.perform(
+            self.machine.start_round(self.zxid, epoch, strict=strict, withdrawn=withdrawn, extra_settle_ms=extra_ms)
+        )
 
     def receive(self, sender, note):
         super().receive(sender, note)
@@ -84,7 +86,7 @@ class WithdrawingVoter(Voter):
         if self.timer and self.timeouts_left:
             self.timeouts_left -= 1
             if not self.timeouts_left:
-                self.perform(self.machine.start_round(self.zxid, zxid_epoch(self.zxid)))
+                self.perform(self.machine.end_withdrawal(self.zxid, zxid_epoch(self.zxid)))
                 return
         super().time_out()
 
