@@ -2,7 +2,6 @@
 
 import inspect
 import logging
-import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -43,14 +42,6 @@ def call_logged(function: Callable[..., object], *args: object) -> None:
         if isinstance(error, _PROGRAMMING_ERRORS) and not _is_logging_configured():
             with suppress(OSError, ValueError):  # Standard error may be closed.
                 traceback.print_exc()
-
-
-def warn_visibly(message: str) -> None:
-    """Log a warning, and print it on standard error if the program has not configured logging."""
-    LOGGER.warning("%s", message)
-    if not _is_logging_configured() and sys.stderr:
-        with suppress(OSError, ValueError):  # Standard error may be closed.
-            sys.stderr.write(f"trioquorum: {message}\n")
 
 
 def _is_logging_configured() -> bool:
