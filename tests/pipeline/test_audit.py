@@ -1,7 +1,10 @@
 """The audit log records who changed what, in ZooKeeper's format, on the server that holds the connection."""
 
+import io
+import sys
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,8 +13,12 @@ from tests.kit.raw_clients import OPEN_ACL, Server, buffer, create, get_data, re
 from trioquorum.config import ServerConfig
 from trioquorum.events import Audited, Event, Events
 from trioquorum.peer.run import Surroundings, serve
+from trioquorum.pipeline.audit import Audit
+from trioquorum.process import log
 from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address, Transports
+from trioquorum.wire.records import Op
+from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
 
 pytestmark = pytest.mark.realtime
 
@@ -112,3 +119,22 @@ async def test_a_client_cannot_forge_audit_fields(separator: str, escaped: str) 
     names = [field.partition("=")[0] for field in line.split("\t")]
     assert names == ["session", "user", "ip", "operation", "znode", "acl", "result"]
     assert line.count(f"é{escaped}result=success") == 3
+
+
+def test_audited_write_takes_few_calls_up_to_its_line_of_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "_output", log._Output())
+    log.configure("info", json=False, stream=(stream := io.StringIO()))
+    audit = Audit(log.logged_events(1, "info"), "server")
+    client = SimpleNamespace(session=1, auth=(), address="tcp://127.0.0.1:1", fence=0)
+    payload = request(1, Op.SET_DATA, text("/a") + buffer(b"") + NO_VERSION)[4:]
+    txn = Txn(TxnHeader(1, 1, 1, 0, Op.SET_DATA), SetDataTxn("/a", b"", 1))
+    events: list[str] = []
+    for profile in (None, lambda _frame, event, _argument: events.append(event)):  # The first write fills a cache.
+        sys.setprofile(profile)
+        try:
+            audit.submitted(client, Op.SET_DATA, 1, payload)
+            audit.committed(txn)
+        finally:
+            sys.setprofile(None)
+    assert stream.getvalue().count(r"operation=setData\tznode=/a\tresult=success") == 2
+    assert events.count("call") <= 18

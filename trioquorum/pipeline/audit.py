@@ -63,7 +63,7 @@ _CLOSE_SESSION: Final = int(Op.CLOSE_SESSION)
 _SESSION_OPS: Final = (int(Op.CREATE_SESSION), _CLOSE_SESSION)
 
 
-class _Change(msgspec.Struct, frozen=True):
+class _Change(msgspec.Struct):
     """One operation of a write, as the audit log shows it."""
 
     op: int
@@ -135,8 +135,8 @@ class Audit:
     def log_outcome(self, txn: Txn) -> None:
         """Log the outstanding write that a committed transaction answers, if there is one."""
         header = txn.header
-        writes = self._outstanding.get(header.session, {}).get(header.cxid)
-        if writes is None or header.type in _SESSION_OPS:
+        by_xid = self._outstanding.get(header.session)
+        if by_xid is None or (writes := by_xid.get(header.cxid)) is None or header.type in _SESSION_OPS:
             return
         # A session's connections may use the same xids, also on different peers.
         paths = _changed_paths(txn)
@@ -151,14 +151,15 @@ class Audit:
             return
         writes.remove(write)
         if not writes:
-            del self._outstanding[header.session][header.cxid]
-            if not self._outstanding[header.session]:
+            del by_xid[header.cxid]
+            if not by_xid:
                 del self._outstanding[header.session]
         if paths is None:
             self._log_failure(write)
         else:
-            for change, path in zip(write.changes, paths, strict=True):
-                self._log(write, _Change(change.op, path, change.kind, change.acl), "success")
+            for index, change in enumerate(write.changes):
+                change.path = paths[index]  # The name of a sequential znode is only known now.
+                self._log(write, change, "success")
 
     def role_ended(self, parked: Collection[int] = ()) -> None:
         """Log the writes whose outcome is unknown, unless their session is ``parked``. Keep them for the next role."""
@@ -198,11 +199,13 @@ class Audit:
         self._log(write, _Change(Op.MULTI) if write.op == Op.MULTI else write.changes[0], "failure")
 
     def _log(self, write: _Write, change: _Change, result: str) -> None:
+        # Every write passes here, and ``_format_fields`` would take several times as long.
         client = _format_client(write.session, tuple(write.auth), write.address)
-        operation = _format_fields(
-            operation=_OPERATION_NAMES[change.op], znode=change.path, znode_type=change.kind, acl=change.acl
-        )
-        self._events.emit(Audited(line=f"{client}\t{operation}\tresult={result}"))
+        znode = f"\tznode={_escape(change.path)}" if change.path else ""
+        kind = f"\tznode_type={change.kind}" if change.kind else ""
+        acl = f"\tacl={_escape(change.acl)}" if change.acl else ""
+        line = f"{client}\toperation={_OPERATION_NAMES[change.op]}{znode}{kind}{acl}\tresult={result}"
+        self._events.emit(Audited(line=line))
 
     def _emit(self, **fields: str | None) -> None:
         self._events.emit(Audited(line=_format_fields(**fields)))
@@ -226,13 +229,15 @@ def _escape(value: str) -> str:
 def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
     """Extract the audited fields of a request, so that its data is not retained."""
     try:
-        parts = decode_multi(payload, REQUEST_HEADER.size) if op == _MULTI else [(op, _request(op, payload))]
-        changes = [_change(kind, request) for kind, request in parts if kind in _OPERATION_NAMES]
+        if op == _MULTI:
+            parts = decode_multi(payload, REQUEST_HEADER.size)
+            changes = [_change(kind, request) for kind, request in parts if kind in _OPERATION_NAMES]
+            if len(changes) == 1 and len(parts) > 1:  # A write under a lock, which the client sends after checks.
+                op = changes[0].op
+        else:
+            changes = [_change(op, _request(op, payload))]
     except PeerProtocolError:  # The write will fail.
         changes = [_Change(op)]
-    else:
-        if len(changes) == 1 and len(parts) > 1:  # A write under a lock, which the client sends after checks.
-            op = changes[0].op
     return _Write(client.session, client.auth, client.address, client.fence, op, changes)
 
 
@@ -247,12 +252,12 @@ def _change(op: int, request: Record | None) -> _Change:
 
 def _changed_paths(txn: Txn) -> list[str] | None:
     """Return the path of each change in a client's transaction, or ``None`` if the write has failed."""
-    record = txn.record
-    if isinstance(record, ErrorTxn) or (isinstance(record, MultiTxn) and has_failed(record)):
+    record: Any = txn.record
+    if type(record) is not MultiTxn:
+        return None if type(record) is ErrorTxn else [record.path]
+    if has_failed(record):
         return None
-    changes: list[Any] = [record]
-    if isinstance(record, MultiTxn):
-        changes = [decode_part(part) for part in record.txns or () if part.type != Op.CHECK]
+    changes: list[Any] = [decode_part(part) for part in record.txns or () if part.type != Op.CHECK]
     return [change.path for change in changes]
 
 
@@ -265,6 +270,8 @@ def _matches(write: _Write, paths: list[str] | None) -> bool:
         return not write.uncertain
     if len(paths) != len(write.changes):
         return False
+    if len(paths) == 1:  # This is the common case, and the generator below takes several times as long.
+        return paths[0].startswith(write.changes[0].path or "")
     return all(path.startswith(change.path or "") for change, path in zip(write.changes, paths, strict=True))
 
 

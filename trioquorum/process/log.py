@@ -6,8 +6,8 @@ The formats are structlog's. The library is not used, because importing it adds 
 import logging
 import os
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
@@ -15,16 +15,19 @@ from typing import Any, Final, TextIO, cast
 from trioquorum.events import Audited, Event, Events, EventSink, OutputDropped
 from trioquorum.portable.files import open_file
 from trioquorum.process.clocks import utc_timestamp
-from trioquorum.process.output import QueuedStream
+from trioquorum.process.output import AUDIT, LOG, QueuedStream
 from trioquorum.process.printable import json_line
 from trioquorum.process.program_log import LEVELS as LEVELS, LOGGER, level_of
 
+_AUDIT_TAG: Final = str(Audited.__struct_config__.tag)
 _NEEDS_QUOTES: Final = frozenset(" =\"'")
-_STYLES: Final = {
-    "timestamp": "2", "event": "1", "name": "36", "value": "35",
+_ANSI_CODES: Final = {
+    "timestamp": "2", "event": "1", "name": "36", "value": "35", "reset": "0",
     "trace": "2", "debug": "1;32", "info": "1;32", "warning": "1;33", "error": "1;31",
 }  # fmt: skip
-"""The ANSI style of each part of a text line, and of each level."""
+_COLOURED: Final = {part: f"\x1b[{code}m" for part, code in _ANSI_CODES.items()}
+_PLAIN: Final = dict.fromkeys(_ANSI_CODES, "")
+"""The text before each part of a text line, and before each level. That of ``reset`` follows each part."""
 
 
 def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
@@ -39,7 +42,7 @@ def configure(level: str, *, json: bool, stream: TextIO | None = None) -> None:
         sys.stderr = cast("TextIO", queued)
     stream = stream or sys.stderr
     _output.stream, _output.threshold = stream, LEVELS[level]
-    _output.render = json_line if json else partial(_text_line, coloured=stream.isatty())
+    _output.render = json_line if json else partial(_text_line, style=_COLOURED) if stream.isatty() else _text_line
     LOGGER.getChild("transport").handlers = [_TransportHandler()]
 
 
@@ -77,12 +80,11 @@ def log_events(server: int, level: str = "info") -> EventSink:
     threshold = LEVELS[level]
 
     def read(event: Event) -> None:
-        if LEVELS[event.level] < threshold and type(event) is not Audited:
-            return
-        fields = {name: _format_field(name, getattr(event, name)) for name in event.__struct_fields__}
-        stream = sys.stderr
         try:
-            with stream.auditing() if type(event) is Audited and isinstance(stream, QueuedStream) else nullcontext():
+            if type(event) is Audited:
+                _write(event.level, _AUDIT_TAG, {"server": server, "line": event.line}, AUDIT)
+            elif LEVELS[event.level] >= threshold:
+                fields = {name: _format_field(name, getattr(event, name)) for name in event.__struct_fields__}
                 _write(level_of(event), str(event.__struct_config__.tag), {"server": server, **fields})
         except OSError:
             return
@@ -103,29 +105,25 @@ def _format_field(name: str, value: object) -> object:
     return value
 
 
-def _write(level: str, text: str, fields: dict[str, object]) -> None:
+def _write(level: str, text: str, fields: dict[str, object], output: str = LOG) -> None:
     line = _output.render({**fields, "event": text, "level": level, "timestamp": utc_timestamp()})
-    stream = _output.stream or sys.stderr
-    stream.write(f"{line}\n")
-    stream.flush()
+    stream: Any = _output.stream or sys.stderr
+    if type(stream) is QueuedStream:
+        stream.queue_lines(f"{line}\n", output)
+    else:
+        stream.write(f"{line}\n")
+        stream.flush()
 
 
-def _text_line(line: dict[str, Any], *, coloured: bool = False) -> str:
+def _text_line(line: dict[str, Any], style: Mapping[str, str] = _PLAIN) -> str:
     """Format a line as text. Control characters are escaped, so that clients cannot inject terminal sequences."""
-
-    def paint(part: str, text: str) -> str:
-        return f"\x1b[{_STYLES[part]}m{text}\x1b[0m" if coloured else text
-
-    timestamp, level, event = line.pop("timestamp"), line.pop("level"), line.pop("event")
-    words = [
-        paint("timestamp", timestamp),
-        f"[{paint(level, level.ljust(9))}]",
-        paint("event", event if event.isprintable() else repr(event)[1:-1]),
-    ]
+    timestamp, level, event, reset = line.pop("timestamp"), line.pop("level"), line.pop("event"), style["reset"]
+    event = event if event.isprintable() else repr(event)[1:-1]
+    text = f"{style['timestamp']}{timestamp}{reset} [{style[level]}{level:9}{reset}] {style['event']}{event}{reset}"
     for name, value in line.items():
         bare = isinstance(value, str) and value.isprintable() and _NEEDS_QUOTES.isdisjoint(value)
-        words.append(f"{paint('name', name)}={paint('value', value if bare else repr(value))}")
-    return " ".join(words)
+        text += f" {style['name']}{name}{reset}={style['value']}{value if bare else repr(value)}{reset}"
+    return text
 
 
 class _Output:

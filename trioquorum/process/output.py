@@ -12,8 +12,8 @@ import io
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Generic, TextIO, TypeVar
 
 from trioquorum.portable.processes import after_fork
@@ -52,7 +52,8 @@ class OutputQueue(Generic[Line]):
         after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._lines: deque[tuple[Line, int, str]] = deque()
         self._bytes: Counter[str] = Counter()  # includes the lines being written
         self._unreported: Counter[str] = Counter()
@@ -61,13 +62,14 @@ class OutputQueue(Generic[Line]):
 
     def put(self, line: Line, size: int, output: str = LOG) -> None:
         """Queue a line of ``size`` bytes, or drop it if the queue of ``output`` is full. Never blocks."""
-        with self._changed:
+        with self._lock:  # This is cheaper than entering the condition.
             if self._bytes[output] >= QUEUE_BYTES_MAX[output] and threading.get_ident() != self._reporter:
                 self._count_dropped(output)
                 return
             self._lines.append((line, size, output))
             self._bytes[output] += size
-            self._changed.notify_all()
+            if not self._busy:  # A busy thread looks for further lines before it waits.
+                self._changed.notify_all()
             if not self._running:
                 with suppress(RuntimeError):  # No thread can start now; the next line tries again.
                     threading.Thread(target=self._run, name="trioquorum log", daemon=True).start()
@@ -113,8 +115,8 @@ class OutputQueue(Generic[Line]):
             self._changed.notify_all()
             self._running = self._busy = bool(self._changed.wait_for(lambda: self._lines, self._idle_s))
             batch: list[tuple[Line, int, str]] = []
-            size = 0
-            while self._lines and (not batch or size + self._lines[0][1] <= self._batch_bytes()):
+            size, size_max = 0, self._batch_bytes()
+            while self._lines and (not batch or size + self._lines[0][1] <= size_max):
                 batch.append(self._lines.popleft())
                 size += batch[-1][1]
             return batch
@@ -132,7 +134,7 @@ class QueuedStream(io.TextIOBase):
         self._stream = stream
         # Unbuffered: the interpreter aborts at exit if a blocked thread holds the lock of the buffer.
         self._raw: Any = getattr(stream.buffer, "raw", stream.buffer)
-        self._local = threading.local()  # each thread's unfinished line, and its output
+        self._local = threading.local()  # each thread's unfinished line
 
     def isatty(self) -> bool:
         """Return whether the replaced stream is a terminal."""
@@ -142,21 +144,16 @@ class QueuedStream(io.TextIOBase):
         """Return the descriptor of the replaced stream."""
         return self._stream.fileno()
 
-    @contextmanager
-    def auditing(self) -> Iterator[None]:
-        """Within this block, the lines that this thread writes count as audit records."""
-        self._local.output = AUDIT
-        try:
-            yield
-        finally:
-            self._local.output = LOG
+    def queue_lines(self, text: str, output: str = LOG) -> None:
+        """Queue complete lines, which count towards the bound of ``output``."""
+        data = text.encode(self._stream.encoding, "backslashreplace")
+        self.queue.put(data, len(data), output)
 
     def write(self, text: str, /) -> int:
         """Queue the complete lines of ``text``, and keep the rest until its line is complete."""
         lines, newline, self._local.rest = (getattr(self._local, "rest", "") + text).rpartition("\n")
         if newline:
-            data = (lines + newline).encode(self._stream.encoding, "backslashreplace")
-            self.queue.put(data, len(data), getattr(self._local, "output", LOG))
+            self.queue_lines(lines + newline)
         return len(text)
 
     def _write_lines(self, lines: list[bytes]) -> None:
