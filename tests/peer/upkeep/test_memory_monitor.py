@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -98,6 +99,29 @@ def test_freed_memory_is_released_before_a_refill_is_refused(monkeypatch):
     process.tree.data_bytes = 0
     process.monitor.check()
     assert process.fill(200_000) >= 40 * MIB
+
+
+async def test_memory_of_dropped_watches_is_released_only_while_writes_are_refused(monkeypatch, autojump_clock):
+    process, releases = Process(256 * MIB, base=50 * MIB), []
+
+    def release():
+        releases.append(process.guard.closed)
+        process.base = 50 * MIB if are_watches_dropped else process.base
+
+    monkeypatch.setattr("trioquorum.peer.upkeep.memory_monitor.release_free_memory", release)
+    process.tree.data_bytes, are_watches_dropped = 20 * MIB, False
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(process.monitor.watch, SimpleNamespace(service=None))
+        await trio.sleep(20)
+        process.base += 150 * MIB  # The allocator keeps the memory of these watches until it is released.
+        await trio.sleep(20)
+        assert process.guard.closed
+        are_watches_dropped = True
+        await trio.sleep(20)
+        nursery.cancel_scope.cancel()
+    assert [type(event) for event in process.seen] == [MemoryNearlyFull, MemoryAvailable]
+    assert all(releases)
+    assert len(releases) <= 6
 
 
 def test_growth_stops_again_if_freed_memory_cannot_be_reused():

@@ -17,6 +17,7 @@ for reuse. So writes are also accepted again once the tree has shrunk by a tenth
 refused until the next measurement, and for good once half of the reserve is used.
 """
 
+import itertools
 import math
 import sys
 from collections.abc import Callable
@@ -45,6 +46,8 @@ GROWTH_BYTES_PER_S: Final = 1 << 30
 MEASUREMENT_STEPS: Final = 100
 """The tree may grow by one such part of the limit between two measurements."""
 SHRUNK_FRACTION: Final = 0.9
+RELEASE_POLLS: Final = 5
+"""While writes are refused, freed memory is returned to the system once in this many polls."""
 UNRELATED_BYTES: Final = 16 << 20
 """Growth of the process that says nothing about the tree: an rlimit counts 8 MiB for each new thread's stack."""
 REQUEST_COPIES: Final = 4
@@ -110,8 +113,10 @@ class MemoryMonitor:
                 self._warn_if_replica(usage, service.mode)
 
         self._guard.on_check_due = check_all
-        while True:
+        for poll in itertools.count():
             self._release_freed_memory()
+            if self._guard.closed and poll % RELEASE_POLLS == 0:
+                release_free_memory()  # Dropped watches and connections free memory without changing the tree.
             check_all()
             await sleep_aligned(POLL_S)
 
