@@ -8,7 +8,7 @@ import trio
 
 from tests.client.traffic import JOBS, open_clients
 from trioquorum.client import Acl, ConnectionLoss, Perm, TimedOut, core
-from trioquorum.client.recipes import Counter, Lock, NodeCache, Queue, TreeCache, caches, queue_index, waiters
+from trioquorum.client.recipes import Counter, Lock, NodeCache, Queue, TreeCache, caches, queue_index, retry, waiters
 from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
 
@@ -187,6 +187,23 @@ def test_reload_of_a_cache_is_linear_in_its_unreadable_znodes():
     for tenants in (20, 200):
         run(0, lambda tenants=tenants: main(tenants))
     assert 0 < calls[200] <= 11 * calls[20]
+
+
+def test_put_without_a_timeout_does_not_pay_for_one():
+    calls = {}
+
+    async def main():
+        async with open_clients() as (client, _, _):
+            queue = Queue(client, "/q")
+            await queue.put(b"")
+            for timeout in (None, 60):
+                with cProfile.Profile() as profile:
+                    await queue.put(b"", timeout=timeout)
+                stats = [each for each in profile.getstats() if getattr(each.code, "co_filename", "") == retry.__file__]
+                calls[timeout] = sum(each.callcount for each in stats)
+
+    run(0, main)
+    assert 0 < calls[None] < calls[60]
 
 
 def test_cache_forgets_an_unreadable_znode_that_is_deleted_during_a_disconnection():
