@@ -75,6 +75,14 @@ def counter(client: Any, path: str, threads: int) -> Iterator[Work]:
 
 
 @contextmanager
+def queue_put(client: Any, path: str, entries: int) -> Iterator[Work]:
+    """One thread adds entries to a queue, one after the other."""
+    queue: Any = client.LockingQueue(path) if isinstance(client, KazooClient) else blocking.Queue(client, path)
+    queue.put(b"job")  # The first one creates the queue's znodes.
+    yield lambda: len([queue.put(b"job") for _ in range(entries)])
+
+
+@contextmanager
 def cache_children(client: Any, path: str, children: int) -> Iterator[Work]:
     """List the children of a cached znode, which do not change."""
     for each in (path, *(f"{path}/{number}" for number in range(children))):
@@ -94,6 +102,7 @@ SCENARIOS: Final[dict[str, tuple[Scenario, tuple[int, int]]]] = {
     "lock": (lock, (30, 300)),
     "election": (election, (30, 300)),
     "counter": (counter, (3, 30)),
+    "queue-put": (queue_put, (200, 2000)),
     "cache-children": (cache_children, (200, 2000)),
 }
 

@@ -12,4 +12,5 @@ def test_every_scenario_runs(capsys, monkeypatch):
     recipes.main([])
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in capsys.readouterr().out.splitlines()[2:]]
     assert [row[0] for row in rows] == list(recipes.SCENARIOS)
-    assert all(float(count) >= 2 for row in rows if row[0] != "cache-children" for count in row[2:4])
+    requests_min = {"queue-put": 1, "cache-children": 0}
+    assert all(float(count) >= requests_min.get(row[0], 2) for row in rows for count in row[2:4])
