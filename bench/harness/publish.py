@@ -43,6 +43,7 @@ RUNS: Final = {
     "compile": f"{COMPILE} true",
     "writer": f"{_LOADS} --rounds 11 set-1x1 set-1x1-network set-1x1-standalone",
     "throughput": f"{_LOADS} --rounds 3 set-16x64 set-200x1 set-8x1 get-16x64 get-200x1",
+    "websocket": f"{_COMPARE} --seconds 1.5 --rounds 5 set-1x1-websocket",
     "occasional": f"{_COMPARE} --against etcd --against floor --rounds 11 set-occasional get-occasional",
     "cores": f"{_BENCH} cores --plain CHECKOUT --rounds 5 --seconds 0.6",
     "one-server": f"{_STEADY} herd --peers 1",

@@ -77,7 +77,11 @@ _CORES: Final = {
 
 TABLES: Final = {
     "throughput": Table(
-        "operations per second", {label: (*load, RATE) for label, load in _LOADS.items()}, (*SERVERS, "etcd", FLOOR), 1
+        "operations per second",
+        {label: (*load, RATE) for label, load in _LOADS.items()}
+        | {"writes, 1 waiting client, WebSocket links": ("websocket", "set-1x1-websocket", RATE)},
+        (*SERVERS, "etcd", FLOOR),
+        1,
     ),
     "latency": Table(
         "milliseconds",
