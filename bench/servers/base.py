@@ -13,6 +13,7 @@ from bench.harness.generate import Job, Outcome
 from bench.harness.relay import Relay
 from bench.harness.workload import Workload
 from tests.kit import launcher
+from tests.kit.certificates import Authority
 from tests.kit.launcher import (
     HOST as HOST,
     MODULE,
@@ -173,7 +174,8 @@ class Trioquorum(ZooKeepers):
     """This server, run by the interpreter that runs the benchmark, from ``checkout``."""
 
     name = "trioquorum"
-    transports = ("tcp", "ws")
+    transports = ("tcp", "ws", "tls", "wss")
+    """``tls`` is ``tcp://`` with ``[peer_tls]``."""
     checkout: Path = launcher.REPOSITORY
     module: tuple[str, ...] = MODULE
     """The interpreter arguments that precede the ``trioquorum`` command line."""
@@ -182,12 +184,19 @@ class Trioquorum(ZooKeepers):
         """Return the path of the ``peers.toml`` of peer ``i``."""
         return self.peer_folder(i) / "peers.toml"
 
+    def _write_certificates(self) -> list[str]:
+        """Issue one certificate for all peers, and return the lines of ``peers.toml`` that use it."""
+        authority = Authority(self.folder)
+        return ["[peer_tls]", f"key_file = '{authority.issue('peer.pem', HOST)}'", f"trust_file = '{authority.file}'"]
+
     def write_files(self) -> None:
+        tls = self._write_certificates() if self.transport in ("tls", "wss") else []
+        scheme = "tcp" if self.transport == "tls" else self.transport
         for reader in self.peers:
-            lines = ["[limits]", *(["connections_per_ip_max = 0"] if self.many_clients else []), ""]
+            lines = [*tls, "[limits]", *(["connections_per_ip_max = 0"] if self.many_clients else []), ""]
             for i, ports in self.peers.items():
                 links = (self.quorum_port(i, seen_by=reader), ports.election)
-                quorum, election = (f"{self.transport}://{HOST}:{port}" for port in links)
+                quorum, election = (f"{scheme}://{HOST}:{port}" for port in links)
                 lines.append(peer_table(i, client=f"tcp://{HOST}:{ports.client}", quorum=quorum, election=election))
             self.peers_file(reader).write_text("\n".join(lines))
         alone = [f"clientPort={self.peers[1].client}", f"clientPortAddress={HOST}", "maxClientCnxns=0"]
