@@ -86,13 +86,15 @@ IN_CI = [
 def test_work_stops_cleanly_and_one_instance_continues(backend, style, event):
     terms = {recipe: [] for recipe in EXCLUSIVE}
     holder = InstanceProcess(style, terms) if event == "pause" else Instance("holder", style, terms)
-    standby = Instance("first" if event == "handover" else "standby", style, terms)  # Names order a Partition.
+    standby = Instance("first" if event == "handover" else "standby", style, terms)
     is_swallowed = style in ("wait_for", "cancelled helper", "failing finally", "failing child")
     waits_for_timeout = event in ("outage", *STALLS) or is_swallowed or (style, event) == ("logging loop", "expiry")
     options = {"session_timeout_ms": 3_000 if waits_for_timeout else 10_000}
     with ZooKeeper(1, {"tick_time_ms": 500}) as zookeeper:
         zookeeper.load({f"/data/{recipe}": b"" for recipe in EXCLUSIVE})
         zookeeper.load({f"/{recipe}/entries/entry-100-0000000000": b"" for recipe in QUEUES})
+        if event == "handover":  # Beside a member of kazoo, the names decide, so the only item moves to the standby.
+            zookeeper.load({"/partition/party/kazoo-last": b""})
         with holder.running(backend, zookeeper.hosts, **options):
             wait_for_all("the holder works", lambda recipe: terms[recipe] and terms[recipe][0].zxids)
             first = {recipe: terms[recipe][0] for recipe in EXCLUSIVE}

@@ -255,9 +255,10 @@ def test_check_says_whether_a_token_lifts_its_refusal(tmp_path, scheme, protecti
     assert ("ignore this error if" in checked.stderr) == needs_token
 
 
+@pytest.mark.parametrize("has_higher_id", [False, True])
 @pytest.mark.parametrize("protection", sample(PROTECTIONS))
-def test_cluster_enforces_or_refuses(tmp_path, caplog, protection):
-    members = [f"127.0.0.1:{port}" for port in launcher.free_ports(2)]
+def test_cluster_enforces_or_refuses(tmp_path, caplog, protection, has_higher_id):
+    members = sorted((f"127.0.0.1:{port}" for port in launcher.free_ports(2)), reverse=has_higher_id)
 
     def member(at, settings):
         return trioquorum.cluster(members[at], members, tmp_path / f"data{at}", settings=settings)
@@ -270,7 +271,7 @@ def test_cluster_enforces_or_refuses(tmp_path, caplog, protection):
     with member(0, settings) as client:
         stranger = member(1, {})
         with stranger:
-            refusal = f"{members[0]}: link_refused .*(SASL is required|unsupported initial message)"
+            refusal = f"{members[0]}: link_refused .*SASL is required"
             launcher.wait_until("the stranger is refused", lambda: re.search(refusal, caplog.text), 30)
             assert not stranger.status().quorum
         with member(1, settings):
