@@ -28,7 +28,7 @@ if not TYPE_CHECKING:  # A type checker would accept every name.
         """Import the public names lazily: most programs need only one subpackage."""
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        import_module("trioquorum.runtime.green_threads").refuse_green_threads("the embedded server")
+        import_module("trioquorum.system.introspection.green_threads").refuse_green_threads("the embedded server")
         value: object = getattr(import_module(f"trioquorum.embedding.{_MODULES[name]}"), name)
         globals()[name] = value
         return value

@@ -13,7 +13,7 @@ from typing import Any, Final
 import trio
 
 from tests.kit.launcher import free_ports, wait_until
-from trioquorum.process.build import BUILD
+from trioquorum.server.process.build import BUILD
 
 _IDLE_WINDOW_S: Final = 0.5
 _IDLE_CORES_MAX: Final = 0.1

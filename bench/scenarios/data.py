@@ -25,9 +25,9 @@ from bench.scenarios.lifecycle import Make, until_served
 from bench.servers.base import ZooKeepers
 from tests.kit.launcher import wait_until
 from trioquorum.events import Events
-from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.snapshot_files import LOG, file_name, write_snapshot
-from trioquorum.storage.txn_log import TxnLog
+from trioquorum.server.storage.disk import RealDisk
+from trioquorum.server.storage.snapshot_files import LOG, file_name, write_snapshot
+from trioquorum.server.storage.txn_log import TxnLog
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import OPEN_ACL_LIST, Op
 from trioquorum.wire.txn import CreateTxn, Txn, TxnHeader

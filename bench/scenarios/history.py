@@ -17,12 +17,12 @@ import trio
 
 from bench.harness.report import number, table
 from bench.harness.results import Lines
-from trioquorum.admin.server import serve
-from trioquorum.admin.settings import AdminSettings
 from trioquorum.config import standalone
 from trioquorum.events import Events
-from trioquorum.storage.log_format import encode_records, header
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.server.admin.server import serve
+from trioquorum.server.admin.settings import AdminSettings
+from trioquorum.server.storage.log_format import encode_records, header
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.transport import Address
 from trioquorum.tree.apply import apply_txn

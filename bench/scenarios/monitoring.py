@@ -27,7 +27,7 @@ from bench.harness import machine, wire
 from bench.harness.report import table
 from bench.scenarios.production.workloads import set_data
 from tests.kit.launcher import Zookeeper, free_ports
-from trioquorum.admin import feed, top
+from trioquorum.server.admin import feed, top
 
 DEPTHS: Final = (8, 256)
 """The numbers of writes that the client sends together."""

@@ -33,7 +33,7 @@ RULES: Final = [
 
 IGNORED: Final = {
     # A callback's exception is raised again in the task that owns the callback.
-    "trioquorum/polling/dispatch.py": {"ASYNC103"},
+    "trioquorum/system/polling/dispatch.py": {"ASYNC103"},
     # These generators become fixtures at the end of the file.
     "trioquorum/testing/pytest_plugin.py": {"ASYNC119", "ASYNC900"},
     # Handles asyncio's cancellation, and raises errors in the task that owns them.

@@ -1,4 +1,4 @@
-"""Keeps code that inspects other libraries' internals inside ``trioquorum/runtime``.
+"""Keeps code that inspects other libraries' internals inside ``trioquorum/system/introspection``.
 
 Usage: ``python ops/ci/lint_internals.py``
 
@@ -16,9 +16,9 @@ from typing import Final
 ROOT: Final = Path(__file__).parents[2]
 
 ALLOWED: Final = (
-    "trioquorum/runtime/",
+    "trioquorum/system/introspection/",
     # The server's poller; it is compiled, and reports missing internals at startup.
-    "trioquorum/polling/",
+    "trioquorum/system/polling/",
     # Test tools, which replace Trio's scheduler and extend pytest.
     "trioquorum/testing/seeded.py",
     "trioquorum/testing/pytest_plugin.py",
@@ -76,7 +76,9 @@ def lint(sources: dict[str, str]) -> list[str]:
             found = [each for each in used_modules(node) if PRIVATE_MODULE.fullmatch(each)]
             found += filter(INTROSPECTION.fullmatch, names := list(used_names(node)))
             found += [each for each in names if PRIVATE.fullmatch(each) and each not in ours]
-            violations += [f"{path}:{node.lineno}: {each} may be used only in trioquorum/runtime" for each in found]
+            violations += [
+                f"{path}:{node.lineno}: {each} may be used only in trioquorum/system/introspection" for each in found
+            ]
     return violations
 
 

@@ -4,9 +4,9 @@ import textwrap
 from pathlib import Path
 from typing import Final
 
-from trioquorum.admin.feed import EVENT_KINDS
+from trioquorum.server.admin.feed import EVENT_KINDS
 
-MODULE: Final = Path(__file__).parents[2] / "trioquorum/admin/static/model/warnings.js"
+MODULE: Final = Path(__file__).parents[2] / "trioquorum/server/admin/static/model/warnings.js"
 
 
 def render() -> str:

@@ -1,4 +1,4 @@
-"""Generates the reference of all metrics from ``trioquorum/metrics/catalog.py``.
+"""Generates the reference of all metrics from ``trioquorum/server/metrics/catalog.py``.
 
 Usage: ``.venv/bin/python ops/docgen/metrics.py``
 """
@@ -7,7 +7,7 @@ import argparse
 from pathlib import Path
 from typing import Final
 
-from trioquorum.metrics.catalog import CATALOG, COUNTER, GAUGE, SUMMARY, TEXT
+from trioquorum.server.metrics.catalog import CATALOG, COUNTER, GAUGE, SUMMARY, TEXT
 
 PAGE: Final = Path(__file__).parents[1] / "docs/metrics.md"
 

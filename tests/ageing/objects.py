@@ -7,7 +7,7 @@ from types import FunctionType, ModuleType
 
 import trio
 
-_HARNESS = ("tests.", "_pytest", "pytest", "logging", "trioquorum.testing", "trioquorum.storage.memory_disk")
+_HARNESS = ("tests.", "_pytest", "pytest", "logging", "trioquorum.testing", "trioquorum.server.storage.memory_disk")
 _HARNESS_CLASSES = ("MemoryNetwork", "Runner")
 
 

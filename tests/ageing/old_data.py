@@ -1,6 +1,6 @@
 """A snapshot in which sequence numbers and versions are just below their limits, as after years of use."""
 
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.tree.acl import OPEN_ACL_ID
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import PERSISTED

@@ -19,16 +19,16 @@ from itertools import count, cycle
 
 import trio
 
-from tests.admin.in_memory import AdminPorts, back_up
 from tests.ageing import objects
-from trioquorum.admin.event_broadcaster import ELECTION_EVENTS
-from trioquorum.admin.settings import AdminLimits
+from tests.server.admin.in_memory import AdminPorts, back_up
 from trioquorum.client import ConnectionLoss
 from trioquorum.client.recipes import Lock
 from trioquorum.config import Settings
 from trioquorum.events import ConnectionsKept, DataQuarantined, HistoryShortened
 from trioquorum.limits import Limits
-from trioquorum.peer.upkeep.snapshot_scheduler import SNAP_COUNT
+from trioquorum.server.admin.event_broadcaster import ELECTION_EVENTS
+from trioquorum.server.admin.settings import AdminLimits
+from trioquorum.server.peer.upkeep.snapshot_scheduler import SNAP_COUNT
 from trioquorum.testing import open_ensemble, seeded
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.tools.monitor.explaining import select_recent, summary

@@ -13,7 +13,7 @@ from trioquorum.client import NoAuthError, SessionExpiredError, TimedOut, blocki
 from trioquorum.client.recipes.queue_index import sort_key
 from trioquorum.config import Settings
 from trioquorum.events import Committed, Proposed
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import ZooKeeper, open_ensemble
 from trioquorum.wire.records import Acl, Perm
 from trioquorum_transports.memory import MemoryNetwork

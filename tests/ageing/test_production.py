@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from tests.ageing.production import HISTORY_HOURS, PATH, open_production_ensemble
-from trioquorum.past.history import HistoryQuery, answer
-from trioquorum.past.log_cursor import Files
-from trioquorum.past.moments import format_time
-from trioquorum.peer import history_guard
-from trioquorum.peer.upkeep import health, memory_monitor
-from trioquorum.storage import log_writer
+from trioquorum.server.past.history import HistoryQuery, answer
+from trioquorum.server.past.log_cursor import Files
+from trioquorum.server.past.moments import format_time
+from trioquorum.server.peer import history_guard
+from trioquorum.server.peer.upkeep import health, memory_monitor
+from trioquorum.server.storage import log_writer
 from trioquorum.testing import MemoryEnsemble, seeded
 from trioquorum.testing.safety import Safety
 

@@ -16,7 +16,7 @@ from trioquorum.client import connect
 from trioquorum.config import Settings
 from trioquorum.events import DatabaseLoaded
 from trioquorum.limits import Limits
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import dial_over
 from trioquorum.tree.data_tree import DataTree

@@ -25,7 +25,7 @@ expect.set_options(timeout=WITHIN_MS)
 
 VIEWPORT: ViewportSize = {"width": 1280, "height": 800}
 
-STATIC = Path(__file__).parents[2] / "trioquorum" / "admin" / "static"
+STATIC = Path(__file__).parents[2] / "trioquorum/server/admin/static"
 
 CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium") or shutil.which("chromium-browser")
 """The headless shell is preferred, because the tests then take a third less CPU time."""

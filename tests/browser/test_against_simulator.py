@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import trio
 
-from trioquorum.admin.feed import Recorder
+from trioquorum.server.admin.feed import Recorder
 from trioquorum.simulator import simulation
 from trioquorum.simulator.campaign import Choice
 from trioquorum.simulator.live import RecordedTrace, initial_members

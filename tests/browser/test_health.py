@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from tests.browser.kit import FAINT
 from tests.kit.launcher import WITHIN_S
-from trioquorum.admin.port import FOLDER
+from trioquorum.server.admin.port import FOLDER
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 

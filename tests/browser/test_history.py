@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.admin.scene import decode_whole_recording
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.kit.launcher import WITHIN_S, wait_until
 from tests.kit.samples import sample
-from trioquorum.admin.feed import (
+from tests.server.admin.scene import decode_whole_recording
+from trioquorum.events import Elected, Established, Event, PeerStarted, StateChanged
+from trioquorum.server.admin.feed import (
     AnyFrame,
     EventFrame,
     MemberInfo,
@@ -26,7 +27,6 @@ from trioquorum.admin.feed import (
     convert_frame,
     encode,
 )
-from trioquorum.events import Elected, Established, Event, PeerStarted, StateChanged
 from trioquorum.simulator.nemesis import FaultInjected
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
@@ -338,8 +338,8 @@ def test_token_is_prompted_for_and_stored_per_tab(blank: Watched, guarded: str) 
 CONTROLS = """
 import sys, trio
 from pathlib import Path
-from trioquorum.admin.controls import Controls
-from trioquorum.admin.settings import AdminSettings
+from trioquorum.server.admin.controls import Controls
+from trioquorum.server.admin.settings import AdminSettings
 from trioquorum.tools.local.ensemble import PeerProcesses
 
 nobody = PeerProcesses((), Path(), Path(), "info", print)

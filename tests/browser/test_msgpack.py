@@ -9,10 +9,10 @@ from random import Random
 import msgspec
 import pytest
 
-from tests.admin.scene import decode_recording
 from tests.kit.samples import sample
-from trioquorum.admin.feed import TaskInfo, Tasks, encode
-from trioquorum.admin.settings import AdminLimits
+from tests.server.admin.scene import decode_recording
+from trioquorum.server.admin.feed import TaskInfo, Tasks, encode
+from trioquorum.server.admin.settings import AdminLimits
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 

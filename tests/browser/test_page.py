@@ -15,7 +15,7 @@ from playwright.sync_api import WebSocketRoute, expect
 from tests.browser.conftest import WITHIN_MS, RunningEnsemble, Started, Watched
 from tests.kit.launcher import WITHIN_S
 from tests.kit.samples import sample
-from trioquorum.admin.feed import EventFrame, decode_frames
+from trioquorum.server.admin.feed import EventFrame, decode_frames
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 

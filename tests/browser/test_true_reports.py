@@ -8,8 +8,8 @@ from playwright.sync_api import expect
 
 from tests.browser.conftest import RunningEnsemble
 from tests.browser.kit import expect_write
-from trioquorum.admin.settings import AdminLimits
 from trioquorum.client.blocking import Client
+from trioquorum.server.admin.settings import AdminLimits
 from trioquorum.tools.local.ensemble import are_ports_free
 from trioquorum.tools.monitor.explaining import SAME_ELECTION_MS
 

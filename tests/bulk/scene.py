@@ -10,9 +10,6 @@ from trio_websocket import wrap_client_stream
 from typer.testing import CliRunner
 
 from tests.kit.launcher import free_ports
-from trioquorum.admin.server import serve
-from trioquorum.admin.settings import AdminSettings
-from trioquorum.admin.subtrees import SUBTREE_PROTOCOL
 from trioquorum.bulk.reads import read_subtree
 from trioquorum.bulk.types import acl_entries, next_sequence
 from trioquorum.cli import app
@@ -20,8 +17,11 @@ from trioquorum.client import connect_tcp
 from trioquorum.config import ServerConfig
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.events import Events
-from trioquorum.peer.run import Surroundings, serve as serve_peer
-from trioquorum.process.trio_thread import TrioThread
+from trioquorum.server.admin.server import serve
+from trioquorum.server.admin.settings import AdminSettings
+from trioquorum.server.admin.subtrees import SUBTREE_PROTOCOL
+from trioquorum.server.peer.run import Surroundings, serve as serve_peer
+from trioquorum.system.trio_thread import TrioThread
 from trioquorum.transport import Address
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Acl

@@ -17,11 +17,11 @@ import typer
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY, REQUEST_BYTES
 from tests.kit.samples import sample
-from trioquorum.admin.subtrees import SubtreeRequest
 from trioquorum.cli import app
 from trioquorum.client import Client
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.offline.json_format import describe_acl
+from trioquorum.server.admin.subtrees import SubtreeRequest
+from trioquorum.tree.json_format import describe_acl
 from trioquorum.wire.records import WRITES
 
 pytestmark = pytest.mark.realtime

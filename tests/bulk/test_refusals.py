@@ -12,7 +12,6 @@ import trio
 from typer.testing import CliRunner
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
-from trioquorum.admin import subtrees
 from trioquorum.bulk import operations
 from trioquorum.bulk.executor import ConcurrentModification, execute_plan
 from trioquorum.bulk.export_format import decode_export
@@ -22,7 +21,8 @@ from trioquorum.cli import app
 from trioquorum.cli.request_errors import explain_error
 from trioquorum.client import walk
 from trioquorum.errors import Code, ConfigError, RequestFailed
-from trioquorum.process.trio_thread import TrioThread
+from trioquorum.server.admin import subtrees
+from trioquorum.system.trio_thread import TrioThread
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Acl
 

@@ -11,7 +11,7 @@ from tests.kit.launcher import Server, ServerGroup, free_ports, peer_table, port
 from trioquorum.config import ServerConfig
 from trioquorum.config.server import MembershipSource
 from trioquorum.events import Events
-from trioquorum.peer.membership.dynamic_file import ConfigFiles
+from trioquorum.server.peer.membership.dynamic_file import ConfigFiles
 from trioquorum.tools.local.ensemble import assign_ports
 from trioquorum.transport import Address
 

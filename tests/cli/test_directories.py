@@ -12,15 +12,15 @@ from typer.testing import CliRunner
 
 import trioquorum
 from tests.kit.launcher import free_ports
-from tests.storage.kit import image
+from tests.server.storage.kit import image
 from trioquorum.cli import app
 from trioquorum.client.blocking import Client
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.peer import run as peer_run
-from trioquorum.storage import contents
-from trioquorum.storage.compression import unpacker
-from trioquorum.storage.contents import Kind, inspect_directory
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.peer import run as peer_run
+from trioquorum.server.storage import contents
+from trioquorum.server.storage.compression import unpacker
+from trioquorum.server.storage.contents import Kind, inspect_directory
+from trioquorum.server.storage.disk import RealDisk
 from trioquorum.tools.local import ensemble
 
 pytestmark = pytest.mark.realtime
@@ -54,8 +54,8 @@ def build(originals, tmp_path, monkeypatch):
 
     monkeypatch.setattr(peer_run, "_report_limitations", stop)
     monkeypatch.setattr(ensemble, "PeerProcesses", stop)
-    monkeypatch.setattr("trioquorum.process.log.configure", lambda *_, **__: None)
-    monkeypatch.setattr("trioquorum.process.log.log_line", lambda *_, **__: None)
+    monkeypatch.setattr("trioquorum.server.process.log.configure", lambda *_, **__: None)
+    monkeypatch.setattr("trioquorum.server.process.log.log_line", lambda *_, **__: None)
     monkeypatch.setattr("trioquorum.cli.serve.tune_gc", lambda: None)
 
     def build(layout):
@@ -362,7 +362,7 @@ def test_server_warns_of_foreign_snapshots_without_a_log(build, monkeypatch, kep
     for name in ("snapshot.0", "origin", "complete", "layout"):
         Path("good/version-2", name).unlink()
     lines = []
-    monkeypatch.setattr("trioquorum.process.log.log_line", lambda _, line, **__: lines.append(line))
+    monkeypatch.setattr("trioquorum.server.process.log.log_line", lambda _, line, **__: lines.append(line))
     assert STARTED in run("serve", "--config", "zoo.cfg").stderr
     assert any("no log found" in line for line in lines) == warns
 

@@ -27,7 +27,7 @@ from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
 
-STORES = Path(__file__).parents[1] / "server/stores"
+STORES = Path(__file__).parents[1] / "server/tls/stores"
 COMMON = "tickTime=500\ninitLimit=10\nsyncLimit=5\n4lw.commands.whitelist=srvr, mntr, ruok\n"
 IMAGE = (
     "autopurge.snapRetainCount=3\nautopurge.purgeInterval=0\nmaxClientCnxns=60\n"

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.admin.servers import server
 from tests.kit.command_line import run
+from tests.server.admin.servers import server
 from trioquorum.cli import past, znodes
 from trioquorum.client import connect_tcp
 

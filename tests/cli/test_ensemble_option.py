@@ -12,7 +12,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from tests.kit.launcher import free_ports, mode, wait_until
-from tests.past.histories import RandomHistory
+from tests.server.past.histories import RandomHistory
 from trioquorum import Server
 from trioquorum.cli import app, connection
 from trioquorum.cli.commands import SECTIONS

@@ -13,15 +13,21 @@ import pytest
 from tests.kit.launcher import four_letter, free_ports
 from tests.kit.module_names import find_missing_modules, select_modules
 from tests.kit.processes import Ensemble
-from trioquorum import admin
-from trioquorum.admin import settings as admin_settings
 from trioquorum.config import FOUR_LETTER_WORDS
+from trioquorum.server import admin
+from trioquorum.server.admin import settings as admin_settings
 
 pytestmark = pytest.mark.realtime
 
 NEVER = ["pydantic", "rich", "pygments", "kazoo", "greenlet", "structlog", "asyncio", "dns", "importlib.metadata"]
 NEVER += ["trioquorum.simulator", "trioquorum.testing"]
-TLS = ["cryptography", "trioquorum.server.tls", "trioquorum.peer.links.tls", "trioquorum.peer.links.tls_link"]
+TLS = [
+    "cryptography",
+    "trioquorum.server.tls",
+    "trioquorum.server.client_port.tls_clients",
+    "trioquorum.server.peer.links.tls",
+    "trioquorum.server.peer.links.tls_link",
+]
 XML = ["javaproperties", "xml"]
 ADMIN = [
     each.name for each in iter_modules(admin.__path__, f"{admin.__name__}.") if each.name != admin_settings.__name__
@@ -30,15 +36,16 @@ WEBSOCKET = ["trio_websocket", "wsproto", "trioquorum_transports.websocket"]
 NOT_IN_A_PLAIN_PEER = [*NEVER, *XML, *TLS, *ADMIN, *WEBSOCKET, "h11", "trioquorum.tools", "trioquorum.config.zookeeper"]
 NOT_IN_LS = [
     *NEVER,
-    "trioquorum.admin",
     "trioquorum.cli.past",
     "trioquorum.cli.prompt",
     "trioquorum.client.recipes",
     "trioquorum.config",
-    "trioquorum.peer",
-    "trioquorum.pipeline",
-    "trioquorum.server",
-    "trioquorum.storage",
+    "trioquorum.server.admin",
+    "trioquorum.server.client_port",
+    "trioquorum.server.peer",
+    "trioquorum.server.pipeline",
+    "trioquorum.server.storage",
+    "trioquorum.server.tls",
     "trioquorum.tools",
 ]
 
@@ -102,6 +109,6 @@ def test_help_imports_no_properties_parser():
 @pytest.mark.slow
 def test_embedded_peer_imports_only_what_it_uses(peer, tmp_path):
     output = run(f"import trioquorum\nwith trioquorum.{peer}: pass", str(tmp_path), f"127.0.0.1:{free_ports(1)[0]}")
-    assert loaded(output, ["trioquorum.peer.run"])
+    assert loaded(output, ["trioquorum.server.peer.run"])
     assert loaded(output, ["encodings.utf_16"]), "a request with a surrogate pair would import the codec"
     assert loaded(output, [*NOT_IN_A_PLAIN_PEER, "typer", "trioquorum.cli"]) == []

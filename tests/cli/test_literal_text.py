@@ -7,7 +7,7 @@ import pytest
 
 from trioquorum import cli
 from trioquorum.cli.table import FittingTable, Line, console
-from trioquorum.process.printable import printable
+from trioquorum.system.printable import printable
 
 TEXTS = ["[fd00::1]:2181", "[2001:db8:cd:ab::1]", "/a[/b]", "/[bold]a", "/a\\[b]", "/:smile:", "[link=x]y", "/a\\"]
 PLACES = {

@@ -16,8 +16,8 @@ from trioquorum.config import read_peers
 from trioquorum.config.server import quorum_config
 from trioquorum.errors import ConfigError
 from trioquorum.events import LinkDown, LinksSlow, LinkUp, StateChanged, VotersUnreached
-from trioquorum.portable.sockets import reserve_port
-from trioquorum.process.program_log import level_of
+from trioquorum.server.process.program_log import level_of
+from trioquorum.system.platforms.sockets import reserve_port
 from trioquorum.tools.local.ensemble import assign_ports, peers_toml
 
 PEERS = assign_ports(3, 2181)

@@ -8,14 +8,14 @@ import trio
 import typer
 from typer.testing import CliRunner
 
-from tests.admin.servers import Administered
 from tests.kit.certificates import Authority
-from trioquorum.admin.identities import NO_KERBEROS
-from trioquorum.admin.signature import SASL_HEADER, sign
+from tests.server.admin.servers import Administered
 from trioquorum.cli import app
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.past import reporting_history_errors
 from trioquorum.client import connect_tcp
+from trioquorum.server.admin.identities import NO_KERBEROS
+from trioquorum.server.admin.signature import SASL_HEADER, sign
 from trioquorum.tools.monitor.admin_client import NotAllowed
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Acl

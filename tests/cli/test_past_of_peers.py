@@ -3,11 +3,11 @@
 import pytest
 from typer.testing import CliRunner
 
-from tests.admin.servers import Administered
 from tests.kit.launcher import wait_until
+from tests.server.admin.servers import Administered
 from trioquorum.cli import app
-from trioquorum.past.moments import format_time
-from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.server.past.moments import format_time
+from trioquorum.system.clocks import wall_clock_ms
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 

@@ -17,13 +17,13 @@ import trio
 from typer.testing import CliRunner, Result
 
 from tests.kit.launcher import WITHIN_S
-from tests.storage.kit import directory, tree_of
+from tests.server.storage.kit import directory, tree_of
 from trioquorum import cli
 from trioquorum.cli import serve
 from trioquorum.errors import ConfigError
-from trioquorum.process import lifecycle
-from trioquorum.process.build import BUILD
-from trioquorum.storage.completeness import encode_complete
+from trioquorum.server.process import lifecycle
+from trioquorum.server.process.build import BUILD
+from trioquorum.server.storage.completeness import encode_complete
 from trioquorum.tools.local.ensemble import free_ports
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -39,9 +39,9 @@ from trioquorum import errors
 async def serve(config, events, around):
 {body}
 
-module = types.ModuleType("trioquorum.peer.run")
+module = types.ModuleType("trioquorum.server.peer.run")
 module.serve = serve
-sys.modules["trioquorum.peer.run"] = module
+sys.modules["trioquorum.server.peer.run"] = module
 from trioquorum.cli import main
 main()
 """

@@ -36,7 +36,7 @@ def ending(module: str, number: signal.Signals, *words: str) -> tuple[int, str]:
 
 
 @pytest.mark.realtime
-@pytest.mark.parametrize("module", ["trioquorum.cli.commands", "trio", "trioquorum.peer.run"])
+@pytest.mark.parametrize("module", ["trioquorum.cli.commands", "trio", "trioquorum.server.peer.run"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow
 def test_signal_during_server_startup_exits_cleanly(module: str, number: signal.Signals) -> None:

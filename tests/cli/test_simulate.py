@@ -14,14 +14,14 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
-from tests.admin.page_client import WITHIN_S, controls, seen, snapshot_of, state_of
-from trioquorum.admin.controls import Kill, Pause, Restart
-from trioquorum.admin.feed import Snapshot, TaskInfo
+from tests.server.admin.page_client import WITHIN_S, controls, seen, snapshot_of, state_of
 from trioquorum.cli import app
 from trioquorum.cli.simulate import _print_summary
 from trioquorum.client import Client, connect_tcp
 from trioquorum.errors import LinkClosed
 from trioquorum.invariants import InvariantViolation
+from trioquorum.server.admin.controls import Kill, Pause, Restart
+from trioquorum.server.admin.feed import Snapshot, TaskInfo
 from trioquorum.simulator.campaign import Summary
 from trioquorum.simulator.live import WRITTEN
 from trioquorum.simulator.plan import KINDS, Plan

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from tests.bulk.scene import open_scene
 from trioquorum import Server
 from trioquorum.cli import app
-from trioquorum.process.trio_thread import TrioThread
+from trioquorum.system.trio_thread import TrioThread
 
 pytestmark = pytest.mark.realtime
 

@@ -7,7 +7,6 @@ from hypothesis import given, settings, strategies as st
 from typer.testing import CliRunner
 
 from tests.bulk.scene import open_scene
-from trioquorum.admin.settings import read_token
 from trioquorum.cli import app
 from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.prompt_syntax import split_line
@@ -16,6 +15,7 @@ from trioquorum.client.connecting.servers import split_hosts
 from trioquorum.config import AuthSettings
 from trioquorum.config.security import check_auth
 from trioquorum.errors import ConfigError
+from trioquorum.server.admin.settings import read_token
 from trioquorum.server.tls.contexts import _unlock
 
 pytestmark = pytest.mark.realtime

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from trioquorum import runtime
 from trioquorum.client import blocking
+from trioquorum.system import introspection
 from trioquorum.testing import ZooKeeper
 
 
@@ -29,5 +29,5 @@ def path():
 @pytest.fixture
 def failed_probes(caplog):
     """Return a function that lists the errors of the probes that have failed in this test."""
-    runtime._failed_lines.clear()
+    introspection._failed_lines.clear()
     return lambda: [each.exc_info[1] for each in caplog.get_records("call") if "failed to inspect" in each.getMessage()]

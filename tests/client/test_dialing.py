@@ -14,7 +14,7 @@ import pytest
 from tests.client.kit import BACKENDS, memory_pair, run
 from tests.kit.certificates import Authority
 from tests.kit.launcher import WITHIN_S
-from tests.server.tls_server import serving as serving_tls, settings
+from tests.server.tls.tls_server import serving as serving_tls, settings
 from trioquorum.client import ConnectFailed, connect, connect_tcp
 from trioquorum.client.connecting import resolver
 from trioquorum.client.connecting.probes import closing

@@ -22,7 +22,7 @@ from trioquorum.client import blocking, connect, connector
 from trioquorum.client.connecting.link import RECEIVE_BYTES_MAX
 from trioquorum.client.core import Core, Request, nothing
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.runtime.direct_stream import DirectStream
+from trioquorum.system.introspection.direct_stream import DirectStream
 from trioquorum.testing import ZooKeeper
 from trioquorum.wire.client import encode_connect_response, event_frame, frame
 from trioquorum.wire.records import ConnectResponse, DataResponse, EventType, Op

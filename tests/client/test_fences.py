@@ -28,8 +28,8 @@ from trioquorum.client import (
 from trioquorum.client.blocking.threads import ClientThread
 from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.errors import LocalProtocolError
-from trioquorum.pipeline.read_only import REFUSED_OPS
-from trioquorum.pipeline.service import Service
+from trioquorum.server.pipeline.read_only import REFUSED_OPS
+from trioquorum.server.pipeline.service import Service
 from trioquorum.testing import ZooKeeper, open_ensemble
 from trioquorum.wire.client import REQUEST_HEADER
 from trioquorum_transports.memory import MemoryNetwork

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.kit.samples import sample
-from tests.peer.machines import freezable, open_machines
+from tests.server.peer.machines import freezable, open_machines
 from trioquorum.client.recipes import Election, Lock
 from trioquorum.errors import RequestFailed, TrioquorumError
 from trioquorum.testing.ensemble import CLIENT_NODE

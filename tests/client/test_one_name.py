@@ -13,7 +13,7 @@ from tests.client.kit import BACKENDS
 from tests.kit.certificates import Authority
 from tests.kit.relays import SilenceableRelay
 from tests.kit.samples import sample
-from tests.server.tls_server import serving
+from tests.server.tls.tls_server import serving
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.connecting import servers
 from trioquorum.client.connector import use_members

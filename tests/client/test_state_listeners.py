@@ -11,7 +11,7 @@ import pytest
 from tests.client.kit import BACKENDS, play
 from tests.kit.launcher import WITHIN_S, free_ports
 from trioquorum.client import ConnectFailed, State, blocking, connect
-from trioquorum.process.trio_thread import TrioThread
+from trioquorum.system.trio_thread import TrioThread
 
 
 def watch_once(client, path, callback):

@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from tests.kit.certificates import Authority
-from tests.server.tls_server import serving as serving_tls, settings
+from tests.server.tls.tls_server import serving as serving_tls, settings
 from trioquorum.client import blocking, connect_tcp
 from trioquorum.client.connecting.probes import closing
 from trioquorum.client.connecting.servers import Server

@@ -1,9 +1,9 @@
 """Helpers of the configuration tests: sample files, and the membership of a server that starts on them."""
 
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
-from trioquorum.peer.membership.members import Members
-from trioquorum.storage.epochs import Membership
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.membership.members import Members
+from trioquorum.server.storage.epochs import Membership
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.zab.reconfig import parse_config
 
 THREE = """
@@ -64,7 +64,7 @@ class Listeners:
 
 
 async def start(config, disk=None):
-    """Start the membership of a server as ``peer/run.py`` does; by default, its data directory is empty."""
+    """Start the membership of a server as ``server/peer/run.py`` does; by default, its data directory is empty."""
     events = []
     members = Members(
         config, await Membership.load(disk or MemoryDisk(), config.quorum_config()), Events(events.append)

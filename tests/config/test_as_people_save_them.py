@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from trioquorum.admin.settings import read_token
 from trioquorum.config import FOUR_LETTER_WORDS, ServerConfig, load_peers_toml
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
+from trioquorum.server.admin.settings import read_token
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Files that ZooKeeper takes without harm are taken; what can be read in two ways is named with its line.

@@ -12,7 +12,7 @@ from tests.kit.command_line import run
 from trioquorum.config.peers_toml import load_peers_toml, parse_tables, standalone
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events
-from trioquorum.peer.run import serve
+from trioquorum.server.peer.run import serve
 from trioquorum.tree.acl import digest_id
 
 MESSAGE = "the password of 'bob' is empty"

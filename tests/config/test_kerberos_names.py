@@ -5,7 +5,7 @@ import pytest
 from trioquorum.config.kerberos_names import NameRules
 from trioquorum.config.security import AuthSettings
 from trioquorum.errors import ConfigError
-from trioquorum.pipeline.kerberos import GssServer
+from trioquorum.server.pipeline.kerberos import GssServer
 from trioquorum.wire.sasl import SaslFailed
 
 TRUST_TWO = r"RULE:[1:$1@$0](.*@TWO\.TEST)s/@.*// RULE:[2:$1@$0](.*@TWO\.TEST)s/(.*)@.*/two-$1/ DEFAULT"

@@ -15,9 +15,9 @@ from trioquorum.client import connect_tcp
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events
-from trioquorum.peer.run import serve
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import Origin
+from trioquorum.server.peer.run import serve
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.provenance import Origin
 
 
 def lines(*hosts):

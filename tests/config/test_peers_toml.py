@@ -8,7 +8,7 @@ import pytest
 from tests.config.kit import THREE
 from trioquorum import config
 from trioquorum.errors import ConfigError
-from trioquorum.peer.membership.observer_masters import ObserverMasters
+from trioquorum.server.peer.membership.observer_masters import ObserverMasters
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member, QuorumConfig
 

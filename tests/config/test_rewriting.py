@@ -11,8 +11,8 @@ from trioquorum.config.zookeeper import rewriting
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten
-from trioquorum.portable import WINDOWS
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.system.platforms import WINDOWS
 
 OTHERS = "server.2=b:2888:3888:participant;0.0.0.0:2181\nserver.3=c:2888:3888:participant\n"
 ME = "server.1=a:2888:3888:participant"
@@ -129,7 +129,7 @@ async def test_interrupted_rewrite_leaves_the_proposal_in_force(failing, tmp_pat
 
 @pytest.mark.realtime
 async def test_unwritable_files_are_reported_once_and_written_later(tmp_path, monkeypatch):
-    monkeypatch.setattr("trioquorum.peer.membership.dynamic_file.RETRY_INTERVAL_S", 0.01)
+    monkeypatch.setattr("trioquorum.server.peer.membership.dynamic_file.RETRY_INTERVAL_S", 0.01)
     file = write_files(tmp_path, f"{ME}\n{OTHERS}")
     (tmp_path / "zoo.cfg.bak").mkdir()
     members, events = await restart(file)

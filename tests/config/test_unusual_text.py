@@ -10,7 +10,7 @@ from tests.kit.samples import sample
 from trioquorum.config import load_peers_toml
 from trioquorum.config.zookeeper.keys import KEYS
 from trioquorum.config.zookeeper.zoo_cfg import ZOOKEEPER_KEYS, load_zoo_cfg
-from trioquorum.process.lifecycle import Exit, explain
+from trioquorum.server.process.lifecycle import Exit, explain
 
 TEXTS = [
     r"RULE:[1:$1](\Qa\E\p)",

@@ -10,11 +10,11 @@ from kazoo.client import KazooClient
 from tests.kit.launcher import wait_until
 from tests.kit.processes import Ensemble
 from trioquorum import config
-from trioquorum.admin.settings import build_admin_settings
 from trioquorum.config.zookeeper.properties import read_properties
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.limits import REQUEST_BYTES_MAX, Limits, Throttles
+from trioquorum.server.admin.settings import build_admin_settings
 from trioquorum.transport import Address
 from trioquorum.tree.acl import digest_id
 from trioquorum.zab.reconfig import parse_member

@@ -12,7 +12,7 @@ from tests.kit.launcher import free_ports
 from tests.kit.samples import sample
 from trioquorum.embedding.host import InstanceHost
 from trioquorum.errors import DiskFull
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.storage.disk import RealDisk
 
 pytestmark = pytest.mark.realtime
 

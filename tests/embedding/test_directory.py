@@ -5,7 +5,7 @@ import trio
 
 from trioquorum.embedding.directory import load_state, record_plan
 from trioquorum.embedding.membership import Plan, Report, Roster
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.storage.disk import RealDisk
 
 pytestmark = pytest.mark.realtime
 

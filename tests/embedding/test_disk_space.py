@@ -5,8 +5,8 @@ import trio
 
 from tests.embedding.deployment import deploy
 from trioquorum.errors import DiskFull
-from trioquorum.metrics.refusals import ActiveRefusals
-from trioquorum.process.memory import MemoryUsage
+from trioquorum.server.metrics.refusals import ActiveRefusals
+from trioquorum.server.process.memory import MemoryUsage
 
 pytestmark = pytest.mark.long
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.kit.launcher import WITHIN_S, free_ports, peer_table
 from trioquorum.errors import StorageError
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.storage.disk import RealDisk
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

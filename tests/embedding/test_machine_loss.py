@@ -13,7 +13,7 @@ import trio
 
 from tests.embedding.deployment import FLUSH_S, address, deploy
 from tests.kit.samples import sample
-from tests.peer.machines import freezable
+from tests.server.peer.machines import freezable
 from trioquorum.client import Connection
 from trioquorum.client.chroot import NO_CHROOT
 from trioquorum.client.recipes import Lock

@@ -17,7 +17,7 @@ from trioquorum.client import connect_tcp
 from trioquorum.config import load_peers_toml
 from trioquorum.errors import ConfigError, StorageError
 from trioquorum.events import Event, Events, PeerStarted
-from trioquorum.storage.disk import LOCK_FILE
+from trioquorum.server.storage.disk import LOCK_FILE
 
 pytestmark = pytest.mark.realtime
 

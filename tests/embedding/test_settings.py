@@ -17,7 +17,7 @@ from trioquorum.config import load_peers_toml, standalone
 from trioquorum.embedding.server import LOCAL, _configuration
 from trioquorum.errors import ConfigError
 from trioquorum.events import Audited, Events
-from trioquorum.process.program_log import LOGGER, log_events
+from trioquorum.server.process.program_log import LOGGER, log_events
 from trioquorum.transport import Address
 
 pytestmark = pytest.mark.realtime

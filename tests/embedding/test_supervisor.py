@@ -18,7 +18,7 @@ from trioquorum.embedding.instance import Instance
 from trioquorum.embedding.supervisor import explain_failure
 from trioquorum.errors import ConfigError, DiskFailed
 from trioquorum.invariants import InvariantViolation
-from trioquorum.storage.async_log_file import failure
+from trioquorum.server.storage.async_log_file import failure
 
 pytestmark = pytest.mark.long
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from trioquorum.config.security import link_settings
 from trioquorum.events import Events
-from trioquorum.peer.links.tls import with_credentials
+from trioquorum.server.peer.links.tls import with_credentials
 from trioquorum.transport import Transports
 
 # ----------------------------------------------------------------------------------------------------------------------

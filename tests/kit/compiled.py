@@ -3,6 +3,6 @@
 import pytest
 
 from trioquorum import __version__
-from trioquorum.process.build import BUILD
+from trioquorum.server.process.build import BUILD
 
 interpreted_only = pytest.mark.skipif(__version__ != BUILD, reason="not applicable: compiled modules cannot be patched")

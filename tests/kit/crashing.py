@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from trioquorum import cli
-from trioquorum.peer import environment
-from trioquorum.storage import disk as disk_module
-from trioquorum.storage.async_log_file import NowaitFile, write
-from trioquorum.storage.database import Database
-from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.disk_interface import AppendFile
+from trioquorum.server.peer import environment
+from trioquorum.server.storage import disk as disk_module
+from trioquorum.server.storage.async_log_file import NowaitFile, write
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.disk import RealDisk
+from trioquorum.server.storage.disk_interface import AppendFile
 
 RUNNING: Final = (
     ("append.torn", "append.unflushed", "append.flushed")

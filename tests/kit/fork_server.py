@@ -13,7 +13,12 @@ import socket
 import sys
 from importlib import import_module
 
-PRELOADED = ("trioquorum.cli.commands", "trioquorum.cli.serve", "trioquorum.peer.run", "trioquorum_transports.tcp")
+PRELOADED = (
+    "trioquorum.cli.commands",
+    "trioquorum.cli.serve",
+    "trioquorum.server.peer.run",
+    "trioquorum_transports.tcp",
+)
 """Every server imports these. Optional modules are omitted, so that a missing import of one still fails."""
 
 REQUEST_BYTES_MAX = 1 << 17

@@ -9,7 +9,7 @@ import anyio
 import trio
 
 from tests.kit.raw_clients import REPLY, buffer, connect_frame, request, text
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.testing import MemoryEnsemble, dial_over
 from trioquorum.testing.network import LinkStream
 from trioquorum.transport import Address

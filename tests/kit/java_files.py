@@ -9,8 +9,8 @@ from typing import Any, Final
 from kazoo.client import KazooClient
 
 from tests.kit.launcher import Zookeeper, four_letter, free_ports, java_command
-from tests.storage.kit import STAT_FIELDS
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from tests.server.storage.kit import STAT_FIELDS
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tree.acl import digest_id
 
 TOOL_S: Final = 60
@@ -27,7 +27,7 @@ _LOUD: Final = re.compile(r"^\S+ \S+ (WARN|ERROR) ")
 _NOT_ABOUT_FILES: Final = ("no config or no quorum defined", "maxCnxns is not configured", "closing a command socket")
 
 Nodes = dict[str, dict[str, Any]]
-"""Maps a path to its data, stat, ACL and children, in the format of ``tests.storage.kit.seen_tree``."""
+"""Maps a path to its data, stat, ACL and children, in the format of ``tests.server.storage.kit.seen_tree``."""
 
 
 class Judgement:

@@ -5,9 +5,9 @@ from collections.abc import Callable, Container
 import trio
 
 from trioquorum.invariants import invariant
-from trioquorum.storage.disk_interface import Disk
-from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
-from trioquorum.storage.txn_log import FileReader
+from trioquorum.server.storage.disk_interface import Disk
+from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
+from trioquorum.server.storage.txn_log import FileReader
 from trioquorum.wire.txn import Txn, decode_txn
 
 

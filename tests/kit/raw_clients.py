@@ -18,9 +18,9 @@ from tests.kit.launcher import WITHIN_S
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.events import ClientRefused, Established, Event, Events, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.peer.run import Surroundings, serve
-from trioquorum.server.connection import Connection
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.client_port.connection import Connection
+from trioquorum.server.peer.run import Surroundings, serve
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.client import frame
 from trioquorum.wire.records import ConnectRequest, Op

@@ -5,7 +5,7 @@ from functools import cache
 
 import trustme
 
-from trioquorum.net.tls_session import RECORD_BYTES_MAX, TlsSession
+from trioquorum.system.net.tls_session import RECORD_BYTES_MAX, TlsSession
 
 
 @cache

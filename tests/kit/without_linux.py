@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import trio._core._io_epoll as trio_io
 
-from trioquorum.portable import files, memory, sockets
+from trioquorum.system.platforms import files, memory, sockets
 
 MISSING = {
     os: (

@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from trioquorum.process.memory import CGROUP_ROOT, PROC_CGROUP, cgroup_limits
+from trioquorum.server.process.memory import CGROUP_ROOT, PROC_CGROUP, cgroup_limits
 
 WORKERS_MAX = 8
 """Each worker collects all tests, so more workers gain little."""

@@ -134,7 +134,7 @@ def test_default_wheel_is_pure_and_has_compile_hint(tmp_path):
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")
     installed = tmp_path / "installed"
     zipfile.ZipFile(wheel).extractall(installed)
-    program = "from trioquorum.process.build import describe_build; print(describe_build())"
+    program = "from trioquorum.server.process.build import describe_build; print(describe_build())"
     environment = os.environ | {"PYTHONPATH": str(installed)}
     described = subprocess.check_output([sys.executable, "-c", program], cwd=installed, env=environment, text=True)
     assert "pure Python" in described

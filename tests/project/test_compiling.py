@@ -41,7 +41,7 @@ def test_rewritten_sources_run_and_keep_line_numbers(compiling: ModuleType, tmp_
     }
     assert {name for name, (before, after) in lengths.items() if before != after} == set()
     program = (
-        "from trioquorum.server import listener\n"
+        "from trioquorum.server.client_port import listener\n"
         "from trioquorum.tree import data_tree, node\n"
         "print(data_tree.__file__, node.Node.__bases__)"
     )
@@ -115,12 +115,12 @@ def test_hot_imports_are_bound_to_constants_except_as_types(compiling: ModuleTyp
 
 def test_compiler_reads_only_imported_modules(compiling: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
-    read = compiling.imported_by(["trioquorum/metrics/collector.py"])
+    read = compiling.imported_by(["trioquorum/server/metrics/collector.py"])
     assert read == [
         "trioquorum/events.py",
-        "trioquorum/metrics/backups.py",
-        "trioquorum/metrics/catalog.py",
-        "trioquorum/metrics/refusals.py",
+        "trioquorum/server/metrics/backups.py",
+        "trioquorum/server/metrics/catalog.py",
+        "trioquorum/server/metrics/refusals.py",
     ]
 
 

@@ -1,4 +1,4 @@
-"""The lint rule that keeps probes into other libraries inside ``trioquorum/runtime``."""
+"""The lint rule that keeps probes into other libraries inside ``trioquorum/system/introspection``."""
 
 import pytest
 
@@ -20,7 +20,7 @@ PROBES = [
 @pytest.mark.parametrize("probe", PROBES)
 def test_a_probe_is_allowed_only_in_runtime(probe):
     assert lint({"trioquorum/client/a.py": probe})
-    assert not lint({"trioquorum/runtime/a.py": probe})
+    assert not lint({"trioquorum/system/introspection/a.py": probe})
 
 
 def test_the_private_names_of_the_product_are_allowed():

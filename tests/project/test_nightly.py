@@ -41,7 +41,7 @@ def test_every_slice_file_and_stage_is_covered(nights):
     assert set(" ".join(commands("containers", *nights)).split()) >= set(STAGES)
     linted = [word for command in commands("lint", *nights) for word in command.split() if word.endswith(".py")]
     assert len(linted) == len(set(linted)) > 0
-    generators = [file for file in ROOT.glob("trioquorum/peer/**/*.py") if "yield" in file.read_text("utf-8")]
+    generators = [file for file in ROOT.glob("trioquorum/server/peer/**/*.py") if "yield" in file.read_text("utf-8")]
     assert {str(file.relative_to(ROOT)) for file in generators} <= set(linted)
 
 

@@ -14,7 +14,7 @@ from tests.kit.launcher import HOST, WITHIN_S, free_ports, wait_until
 from tests.kit.processes import Ensemble
 from tests.kit.samples import sample
 from trioquorum.config.peers_toml import Tables
-from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.system.clocks import wall_clock_ms
 
 pytestmark = [pytest.mark.realtime, pytest.mark.timeout(300)]
 

@@ -27,8 +27,8 @@ from trioquorum.config import Settings, load_peers_toml
 from trioquorum.config.peers_toml import TABLES
 from trioquorum.config.settings import UNRESTRICTED_WORDS
 from trioquorum.errors import ConfigError, RequestFailed
-from trioquorum.portable.files import permission_bits
-from trioquorum.server.client_ports import _SOCKETS
+from trioquorum.server.client_port.client_ports import _SOCKETS
+from trioquorum.system.platforms.files import permission_bits
 from trioquorum.testing.network import LinkStream
 from trioquorum.transport import ENTRY_POINT_GROUP, Address, Transports
 from trioquorum_transports.websocket import WebSocketTransport

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 import trioquorum
 from trioquorum.cli.commands import app
 from trioquorum.client.blocking import Client
-from trioquorum.storage.set_aside import set_aside
+from trioquorum.server.storage.set_aside import set_aside
 
 pytestmark = pytest.mark.realtime
 

@@ -15,7 +15,7 @@ from trioquorum.cli import app
 from trioquorum.config import load_peers_toml
 from trioquorum.config.report import config_warnings
 from trioquorum.errors import ConfigError
-from trioquorum.peer.links.security import require_authentication
+from trioquorum.server.peer.links.security import require_authentication
 from trioquorum.transport import Transports
 
 USERS = '[auth]\nsasl_users = {billing = "b"}\n'

@@ -27,8 +27,8 @@ from trioquorum.config.peers_toml import TABLES
 from trioquorum.config.report import config_warnings
 from trioquorum.config.security import link_settings
 from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed
-from trioquorum.peer.environment import Surroundings, peer_transports as server_transports
-from trioquorum.peer.links.sasl import PeerAuthenticator
+from trioquorum.server.peer.environment import Surroundings, peer_transports as server_transports
+from trioquorum.server.peer.links.sasl import PeerAuthenticator
 from trioquorum.tools.backup.create import copy_tree
 from trioquorum.transport import ENTRY_POINT_GROUP, Address
 from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification

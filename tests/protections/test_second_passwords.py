@@ -11,16 +11,16 @@ from kazoo.client import KazooClient
 from trio_websocket import ConnectionClosed
 
 import trioquorum
-from tests.admin.secured import create_in_session, login_protocols, secured_server
 from tests.kit.command_line import run
 from tests.kit.launcher import WITHIN_S, free_ports, peer_table, wait_until
-from trioquorum.admin.signature import SASL_HEADER, sign
+from tests.server.admin.secured import create_in_session, login_protocols, secured_server
 from trioquorum.client import RequestFailed, connect_tcp
 from trioquorum.config import load_peers_toml
 from trioquorum.config.security import AuthSettings
 from trioquorum.errors import Code, ConfigError
 from trioquorum.events import PAUSE_S, Events, SecondPasswordUsed
-from trioquorum.pipeline.second_passwords import LINES_MAX, LINES_PER_HOST_MAX, SecondPasswordLog
+from trioquorum.server.admin.signature import SASL_HEADER, sign
+from trioquorum.server.pipeline.second_passwords import LINES_MAX, LINES_PER_HOST_MAX, SecondPasswordLog
 from trioquorum.tools.takeover import admission, checks
 from trioquorum.wire.sasl import match_password
 

@@ -1,7 +1,7 @@
 """A safety checker with fake peers, whose packets, events and disks the test scripts."""
 
 from trioquorum.events import Established, Event, PeerStarted, PhaseChanged, Proposed, StateChanged
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE
 from trioquorum.testing.network import OBSERVER_MASTER_PORT, QUORUM_PORT
 from trioquorum.testing.safety import Safety
 from trioquorum.wire.quorum import PacketType as P, QuorumPacket, encode_ack_epoch, encode_packets

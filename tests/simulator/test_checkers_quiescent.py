@@ -13,9 +13,9 @@ from trioquorum.client import State
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.events import Established, LearnerSyncing, LinkDown, LinkUp, PhaseChanged, StateChanged
 from trioquorum.invariants import InvariantViolation
+from trioquorum.server.storage.log_format import HEADER
 from trioquorum.simulator.checkers import liveness, sessions
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.storage.log_format import HEADER
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.safety.checker import ProtocolRules
 from trioquorum.testing.safety.digests import check_digest

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from trioquorum.admin.controls import AnyControlCommand, Heal, Kill, Partition, Pause, Restart, Resume
 from trioquorum.client import Client
 from trioquorum.errors import ConfigError, RequestFailed
 from trioquorum.events import Event, VoteHeard
+from trioquorum.server.admin.controls import AnyControlCommand, Heal, Kill, Partition, Pause, Restart, Resume
 from trioquorum.simulator import live as watched
 from trioquorum.simulator.live import WatchedPeers
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded

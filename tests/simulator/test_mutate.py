@@ -22,7 +22,7 @@ from tests.simulator.mutate.planting import Planter
 from tests.simulator.mutate.score import Verdict, likely, sample
 from tests.simulator.mutate.trial import Trial, run_forked
 from trioquorum import __version__
-from trioquorum.process.build import BUILD
+from trioquorum.server.process.build import BUILD
 
 pytestmark = pytest.mark.skipif(
     __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
@@ -35,7 +35,7 @@ def bugs_in(patterns):
 
 
 CLAMP_FILE = "trioquorum/zab/__init__.py"
-DECIDE_FILE = "trioquorum/peer/__init__.py"
+DECIDE_FILE = "trioquorum/server/peer/__init__.py"
 """Importable modules that have no functions of their own."""
 
 CLAMP = b"""

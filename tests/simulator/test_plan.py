@@ -11,12 +11,12 @@ from trio.testing import MockClock
 from trioquorum.config import Settings
 from trioquorum.errors import ConfigError
 from trioquorum.limits import Limits, Throttles
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.provenance import INITIALIZE_MARKER
+from trioquorum.server.storage.snapshot_files import LOG
 from trioquorum.simulator import plan as options
 from trioquorum.simulator.campaign import Choice, shrink
 from trioquorum.simulator.plan import DISK, KINDS, Plan, draw, parse_fault_kinds
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import INITIALIZE_MARKER
-from trioquorum.storage.snapshot_files import LOG
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk, folders
 
 WORKLOADS = ("a", "b", "c")

@@ -8,8 +8,8 @@ from typing import cast
 import msgspec
 import pytest
 
+from tests.server.storage.kit import stream
 from tests.simulator.stage import FOLLOWER, LATE, LEADER, START, Stage
-from tests.storage.kit import stream
 from trioquorum.events import (
     Committed,
     DigestMismatch,
@@ -26,8 +26,8 @@ from trioquorum.events import (
 )
 from trioquorum.invariants import InvariantViolation
 from trioquorum.limits import Limits
-from trioquorum.storage.database import Database
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.safety import Safety
 from trioquorum.testing.safety.checker import COMMITS_PER_CHECK, Replies, Sessions
 from trioquorum.testing.safety.history import DeliveryChecker

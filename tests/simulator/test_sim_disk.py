@@ -12,19 +12,19 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from tests.kit.samples import sample
+from tests.server.storage.kit import Heard, content, create, creates, forget_base, load
 from tests.simulator.kit import Writers, assert_all_equal
-from tests.storage.kit import Heard, content, create, creates, forget_base, load
 from trioquorum.client import Client
 from trioquorum.errors import DiskFailed, DiskFull, RequestFailed, StorageError
 from trioquorum.events import SlowFlush, TornTailCut
 from trioquorum.limits import Limits
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.disk_interface import PreparedDisk
+from trioquorum.server.storage.epochs import Epochs
+from trioquorum.server.storage.log_format import HEADER, encode_records, parse_records
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.txn_log import TxnLog
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.database import Database
-from trioquorum.storage.disk_interface import PreparedDisk
-from trioquorum.storage.epochs import Epochs
-from trioquorum.storage.log_format import HEADER, encode_records, parse_records
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
-from trioquorum.storage.txn_log import TxnLog
 from trioquorum.testing import MemoryEnsemble, open_ensemble, seeded
 from trioquorum.testing.peer import Life
 from trioquorum.testing.sim_disk import Damage, DiskFaults, SimDisk, folders

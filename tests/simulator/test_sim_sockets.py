@@ -9,9 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from trioquorum.simulator.campaign import Choice
+from trioquorum.simulator.sim_sockets import SimSocket, with_sockets
 from trioquorum.simulator.simulation import simulate
 from trioquorum.testing import open_ensemble
-from trioquorum.testing.sim_sockets import SimSocket, with_sockets
 from trioquorum_transports.memory import MemoryNetwork
 
 DATA = bytes(range(256)) * 100

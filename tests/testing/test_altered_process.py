@@ -29,7 +29,7 @@ def altered(request):
     before = {{name for name in sys.modules if name.startswith("trioquorum")}}
     with {alteration}:
         yield
-    assert "trioquorum.peer.run" in before
+    assert "trioquorum.server.peer.run" in before
 
 def new_session(hosts):
     client = KazooClient(hosts)

@@ -16,9 +16,9 @@ from trioquorum.config import Settings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFailed
 from trioquorum.events import Elected, Established, Event, LearnerLeft, LearnerSyncing, StateChanged, SyncReceived
 from trioquorum.limits import Limits
+from trioquorum.server.storage.log_format import HEADER, parse_records
 from trioquorum.simulator.checkers.trees import contents
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.log_format import HEADER, parse_records
 from trioquorum.testing import MemoryEnsemble, ServerFailed, ZooKeeper, open_ensemble
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.wire.records import EventType, Op

@@ -27,8 +27,8 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import State, WatchEvent, blocking, connect_tcp
 from trioquorum.errors import Code, ConfigError, RequestFailed
 from trioquorum.events import Established, SessionClosed, SessionExpired
-from trioquorum.net.framing import FrameSplitter
-from trioquorum.process.trio_thread import ThreadEnded
+from trioquorum.system.net.framing import FrameSplitter
+from trioquorum.system.trio_thread import ThreadEnded
 from trioquorum.testing import MemoryEnsemble, ServerFailed, ZooKeeper, dial_over, open_ensemble
 from trioquorum.transport import Address
 from trioquorum.wire.client import frame

@@ -13,8 +13,8 @@ from trio.testing import wait_all_tasks_blocked
 from tests.kit.launcher import WITHIN_S
 from tests.kit.tls_sessions import sessions
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.net.tls_handshake import tls_handshake
-from trioquorum.peer.links.tls_link import TlsLink
+from trioquorum.server.peer.links.tls_link import TlsLink
+from trioquorum.system.net.tls_handshake import tls_handshake
 from trioquorum.transport import Address, Link, PolledLink, Transport, deliver
 from trioquorum_transports.framed_socket import FRAMES_PER_ROUND
 from trioquorum_transports.memory import MemoryTransport

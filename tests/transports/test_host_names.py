@@ -7,8 +7,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from trioquorum.net import host_names
-from trioquorum.net.host_names import CACHE_ENTRIES_MAX, REFRESH_TIMEOUT_S, resolve_host, reverse_lookup
+from trioquorum.system.net import host_names
+from trioquorum.system.net.host_names import CACHE_ENTRIES_MAX, REFRESH_TIMEOUT_S, resolve_host, reverse_lookup
 
 
 class NameServer(trio.abc.HostnameResolver):

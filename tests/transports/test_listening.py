@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from tests.kit.launcher import free_ports
-from trioquorum.admin.port import AdminPort
-from trioquorum.admin.settings import AdminSettings
-from trioquorum.server.addresses import bind_socket
+from trioquorum.server.admin.port import AdminPort
+from trioquorum.server.admin.settings import AdminSettings
+from trioquorum.server.client_port.addresses import bind_socket
 from trioquorum.transport import Address, Transports
 
 pytestmark = pytest.mark.realtime

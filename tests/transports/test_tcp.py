@@ -12,7 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from tests.kit.launcher import WITHIN_S
 from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed, PeerProtocolError
-from trioquorum.net import dialing
+from trioquorum.system.net import dialing
 from trioquorum.transport import Address
 from trioquorum_transports import tcp
 from trioquorum_transports.tcp import TcpLink, TcpListener, TcpTransport

@@ -13,7 +13,7 @@ from wsproto.events import AcceptConnection, BytesMessage, Ping
 
 from tests.kit.launcher import WITHIN_S
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
-from trioquorum.process import log
+from trioquorum.server.process import log
 from trioquorum.transport import Address, deliver
 from trioquorum_transports.websocket import HANDSHAKES_MAX, RESOURCE, SUBPROTOCOL, WebSocketListener, WebSocketTransport
 from trioquorum_transports.websocket_link import WebSocketLink

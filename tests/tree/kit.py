@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from librt.strings import BytesWriter
 
 from trioquorum.errors import Code, PeerProtocolError, RequestFailed
-from trioquorum.pipeline.service import reply_body
+from trioquorum.server.pipeline.service import reply_body
 from trioquorum.tree import reads
 from trioquorum.tree.acl import Identity, digest_id
 from trioquorum.tree.apply import Applied, apply_txn

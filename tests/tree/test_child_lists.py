@@ -8,9 +8,9 @@ import pytest
 from tests.tree.kit import slow
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.limits import SLICE_READ_NODES
-from trioquorum.pipeline.connection_state import ClientState
-from trioquorum.pipeline.reads import READ_HANDLERS
-from trioquorum.pipeline.service import send_large_reply
+from trioquorum.server.pipeline.connection_state import ClientState
+from trioquorum.server.pipeline.reads import READ_HANDLERS
+from trioquorum.server.pipeline.service import send_large_reply
 from trioquorum.tree import reads
 from trioquorum.tree.child_lists import CACHED_CHILDREN_MIN, ChildListCache
 from trioquorum.tree.data_tree import DataTree

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from tests.tree.kit import OPEN, contents, copy_of, get_data, stat_of
-from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
+from trioquorum.server.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.tree import node as module
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree

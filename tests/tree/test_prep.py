@@ -23,7 +23,7 @@ from tests.tree.kit import (
 )
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.limits import SLICE_WRITE_NODES
-from trioquorum.pipeline.service import reply_body
+from trioquorum.server.pipeline.service import reply_body
 from trioquorum.tree.acl import Identity, allowed, fixup_acl
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree

@@ -9,7 +9,7 @@ from hypothesis import given, settings, strategies as st
 from tests.tree.kit import Server, code_of, contents, persisted_stat, stat_of
 from tests.tree.steps import Clients, Step, acls, closes, nodes
 from trioquorum.errors import Code
-from trioquorum.pipeline.service import reply_body
+from trioquorum.server.pipeline.service import reply_body
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.wire.records import Op

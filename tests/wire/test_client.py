@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.pipeline.service import reply_body
+from trioquorum.server.pipeline.service import reply_body
 from trioquorum.tree.apply import Applied
 from trioquorum.wire.client import (
     REQUEST_HEADER,

@@ -18,7 +18,7 @@ from tests.wire.kit import (
     quorum_links,
 )
 from trioquorum.errors import Code, PeerProtocolError
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.wire.client import REQUEST_HEADER, decode_connect, frame, session_password
 from trioquorum.wire.quorum import (
     JuteSplitter,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from trioquorum.errors import FrameRefused, PeerProtocolError
-from trioquorum.net.framing import LONG_BYTES, FrameSplitter
+from trioquorum.system.net.framing import LONG_BYTES, FrameSplitter
 from trioquorum.wire.client import frame
 
 LIMIT = 64

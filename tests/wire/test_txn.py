@@ -8,7 +8,7 @@ from zlib import crc32
 import pytest
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.storage.log_format import HEADER, encode_records, parse_records
+from trioquorum.server.storage.log_format import HEADER, encode_records, parse_records
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.digest_ahead import predict_digest

@@ -4,7 +4,7 @@ import pytest
 
 from tests.zab.kit import config, member, members
 from trioquorum.errors import Code, ConfigError, MemberIdTooLarge, RequestFailed
-from trioquorum.net.ip_addresses import is_loopback
+from trioquorum.system.net.ip_addresses import is_loopback
 from trioquorum.wire.records import ReconfigRequest
 from trioquorum.zab.quorum import Member, QuorumConfig
 from trioquorum.zab.reconfig import (

@@ -14,9 +14,9 @@ import trio
 
 from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.invariants import invariant
-from trioquorum.polling.dispatch import PolledSockets, Ready
-from trioquorum.polling.poller import polled_sockets, run
-from trioquorum.portable.sockets import POLLIN
+from trioquorum.system.platforms.sockets import POLLIN
+from trioquorum.system.polling.dispatch import PolledSockets, Ready
+from trioquorum.system.polling.poller import polled_sockets, run
 from trioquorum.transport import FrameHandler
 from trioquorum_transports.framed_socket import BURST_BYTES, FRAME_COST_BYTES, HEADER, RECEIVE_BYTES, FramedSocket
 

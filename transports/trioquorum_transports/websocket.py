@@ -23,7 +23,7 @@ from trioquorum_transports.websocket_handshake import CLOSED_REASON, HandshakeSt
 from trioquorum_transports.websocket_link import WebSocketLink, spawn
 
 if TYPE_CHECKING:
-    from trioquorum.peer.links.tls import PeerTls
+    from trioquorum.server.peer.links.tls import PeerTls
 
 RESOURCE: Final = "/trioquorum"
 """The HTTP path of the WebSocket endpoint."""

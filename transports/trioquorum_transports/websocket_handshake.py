@@ -10,8 +10,8 @@ import trio
 from trio_websocket import ConnectionRejected
 
 from trioquorum.errors import LINK_TOKEN_REFUSED, LinkClosed
-from trioquorum.net.tls_handshake import describe_tls_error, tls_handshake
-from trioquorum.net.tls_session import TlsSession
+from trioquorum.system.net.tls_handshake import describe_tls_error, tls_handshake
+from trioquorum.system.net.tls_session import TlsSession
 from trioquorum_transports.tcp_link import TcpLink
 
 RECEIVE_BYTES: Final = 64 << 10  # one read from the socket

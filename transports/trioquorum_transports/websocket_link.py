@@ -22,7 +22,7 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 from wsproto.frame_protocol import CloseReason
 
 from trioquorum.errors import LinkClosed, LocalProtocolError, PeerProtocolError
-from trioquorum.net.tls_handshake import describe_tls_error
+from trioquorum.system.net.tls_handshake import describe_tls_error
 from trioquorum.transport import FrameHandler
 from trioquorum_transports.websocket_handshake import RECEIVE_BYTES, HandshakeStream
 

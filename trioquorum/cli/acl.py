@@ -12,8 +12,8 @@ from trioquorum.cli.request_errors import exit_with, explain_error
 from trioquorum.cli.shared import JsonOption, print_json, print_text
 from trioquorum.cli.znode_options import ZnodePath, check_version
 from trioquorum.errors import Code, ConfigError, RequestFailed
-from trioquorum.offline.json_format import describe_acl
-from trioquorum.process.printable import printable
+from trioquorum.system.printable import printable
+from trioquorum.tree.json_format import describe_acl
 
 if TYPE_CHECKING:
     from trioquorum.bulk.acl import AclChange

@@ -15,7 +15,7 @@ from trioquorum.cli.znode_types import query_kind
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each, join
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.process.printable import printable
+from trioquorum.system.printable import printable
 from trioquorum.tree.paths import SYSTEM
 from trioquorum.wire.records import Acl, Perm, Stat
 

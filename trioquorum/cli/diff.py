@@ -19,7 +19,7 @@ from trioquorum.cli.request_errors import ClientExit, exit_with
 from trioquorum.cli.shared import WHEN, counted, print_json, print_text, warn
 from trioquorum.cli.sources import Source, Subtree, find_local_kind, read_source
 from trioquorum.errors import ConfigError, RequestFailed
-from trioquorum.offline.json_format import Json, describe_acl, describe_data
+from trioquorum.tree.json_format import Json, describe_acl, describe_data
 from trioquorum.tree.paths import ROOT, parent_of
 
 LOCAL_PREFIX: Final = "file:"

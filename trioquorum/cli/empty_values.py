@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import typer
 
-from trioquorum.process.lifecycle import Exit
+from trioquorum.server.process.lifecycle import Exit
 
 MAY_BE_EMPTY: Final = frozenset({("set", "value"), ("create", "value"), ("run", "command"), ("lock", "command")})
 """The parameters, by command, that carry the user's own data: a znode's value, and the arguments of another program."""

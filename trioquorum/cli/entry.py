@@ -27,7 +27,7 @@ def main() -> None:
             signal.signal(number, leave)
     gc.disable()  # Imported objects live as long as the process, so collections would only cost time, even at exit.
     from trioquorum.cli.commands import prepare_command
-    from trioquorum.portable.processes import use_utf8_output
+    from trioquorum.system.platforms.processes import use_utf8_output
 
     run = prepare_command(sys.argv[1:])
     gc.freeze()

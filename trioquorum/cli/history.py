@@ -10,10 +10,10 @@ from trioquorum.cli.past import PastSource, reporting_history_errors, resolve_mo
 from trioquorum.cli.shared import WHEN, counted, print_json, warn
 from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.errors import ConfigError
-from trioquorum.offline.json_format import Json
-from trioquorum.past.history import COUNT, HistoryQuery
-from trioquorum.past.moments import format_time
-from trioquorum.process.printable import printable
+from trioquorum.server.past.history import COUNT, HistoryQuery
+from trioquorum.server.past.moments import format_time
+from trioquorum.system.printable import printable
+from trioquorum.tree.json_format import Json
 
 INDENT: Final = "    "
 COLORS: Final = {"-": typer.colors.RED, "+": typer.colors.GREEN, "@": typer.colors.CYAN}

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from trioquorum.cli.groups import INTERRUPTED
-from trioquorum.process.clocks import monotonic_s
+from trioquorum.system.clocks import monotonic_s
 
 GRACE_S: Final = 1.0
 """A repeated Ctrl-C ends the process after this long, because a write to a full pipe never reaches a checkpoint."""

@@ -10,9 +10,9 @@ import typer
 from trioquorum.cli.connection import WAIT_S_MAX, ConnectionOptions
 from trioquorum.cli.request_errors import exit_with, reporting_request_errors
 from trioquorum.cli.znode_options import complete_path
-from trioquorum.portable.processes import CAN_EXEC
-from trioquorum.process.lifecycle import Exit
-from trioquorum.process.printable import printable
+from trioquorum.server.process.lifecycle import Exit
+from trioquorum.system.platforms.processes import CAN_EXEC
+from trioquorum.system.printable import printable
 from trioquorum.tree.paths import validate_path
 
 SESSION_TIMEOUT_S: Final = 30.0

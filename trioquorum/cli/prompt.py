@@ -29,8 +29,8 @@ from trioquorum.cli.znode_options import paths
 from trioquorum.client import Client, State
 from trioquorum.config.text_file import decode_text, require_decoded, require_line_feeds
 from trioquorum.errors import ConfigError, TrioquorumError
-from trioquorum.process.lifecycle import Exit
-from trioquorum.process.trio_thread import ThreadEnded, TrioThread
+from trioquorum.server.process.lifecycle import Exit
+from trioquorum.system.trio_thread import ThreadEnded, TrioThread
 
 SHELL_ONLY: Final = frozenset(("serve", "ensemble", "run", "lock", "takeover", "simulate", "prompt"))
 """The commands that take over the process: they run servers, another program, or a prompt."""

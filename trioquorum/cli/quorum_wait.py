@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from trioquorum.events import Event, LinkDown, LinkUp, StateChanged
-from trioquorum.process.log import log_line
+from trioquorum.server.process.log import log_line
 
 if TYPE_CHECKING:
-    from trioquorum.peer.membership.members import Members
+    from trioquorum.server.peer.membership.members import Members
 
 FIRST_REPORT_S: Final = 3.0
 """The delay before the first report, which keeps an ordinary election quiet."""

@@ -15,9 +15,9 @@ from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.client import Client
 from trioquorum.client.walk import walk
 from trioquorum.errors import Code, ConfigError, RequestFailed
-from trioquorum.offline.json_format import is_below
-from trioquorum.process.printable import printable
+from trioquorum.system.printable import printable
 from trioquorum.tree import quotas
+from trioquorum.tree.json_format import is_below
 from trioquorum.tree.paths import QUOTA, parent_of, validate_path
 
 COLUMNS = {

@@ -21,8 +21,8 @@ from trioquorum.cli.shared import PROGRESS_S, counted, print_json, print_text, w
 from trioquorum.cli.table import console
 from trioquorum.client import Client
 from trioquorum.errors import Code
-from trioquorum.offline.json_format import describe_acl
-from trioquorum.process.printable import printable
+from trioquorum.system.printable import printable
+from trioquorum.tree.json_format import describe_acl
 
 
 async def change_subtree(

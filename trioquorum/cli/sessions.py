@@ -9,8 +9,8 @@ from trioquorum.cli.connection import ConnectionOptions
 from trioquorum.cli.request_errors import ClientExit
 from trioquorum.cli.shared import DEGRADED, print_json, reporting_errors
 from trioquorum.cli.table import FittingTable, Line, console
-from trioquorum.past.moments import format_time
-from trioquorum.process.printable import printable
+from trioquorum.server.past.moments import format_time
+from trioquorum.system.printable import printable
 
 if TYPE_CHECKING:
     from trioquorum.tools.monitor.sessions import SessionInfo
@@ -27,7 +27,7 @@ def sessions(
     The command reads the sessions with ZooKeeper's diagnostic commands (four-letter words) `cons` and `dump`. If a
     server refuses these, the command uses its admin port. Exits with 3 if a server could not be queried.
     """
-    from trioquorum.admin.settings import parse_origin
+    from trioquorum.server.admin.settings import parse_origin
     from trioquorum.tools.monitor.sessions import list_sessions
 
     with reporting_errors():

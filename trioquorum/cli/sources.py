@@ -5,21 +5,21 @@ from typing import Literal
 
 import msgspec
 
-from trioquorum.bulk.directory_format import read_directory
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import target_from_history, without_ephemerals
 from trioquorum.bulk.reads import read_subtree
 from trioquorum.bulk.types import TargetZnode
 from trioquorum.cli.command_context import CommandContext, run_with_client
 from trioquorum.cli.connection import ConnectionOptions
+from trioquorum.cli.directory_format import read_directory
 from trioquorum.cli.interrupts import deferring_interrupts
 from trioquorum.cli.past import PastSource, fetch_subtree, resolve_moment
 from trioquorum.cli.request_errors import ClientExit, exit_with, explain_error
 from trioquorum.cli.znode_types import count_unknown_types, read_lock_types, read_types
 from trioquorum.errors import Code, ConfigError, RequestFailed
-from trioquorum.offline.json_format import Json, is_below
-from trioquorum.process.printable import printable
-from trioquorum.storage.contents import BACKUP_MANIFEST, Kind, inspect_directory
+from trioquorum.server.storage.contents import BACKUP_MANIFEST, Kind, inspect_directory
+from trioquorum.system.printable import printable
+from trioquorum.tree.json_format import Json, is_below
 from trioquorum.tree.paths import SYSTEM, validate_path
 
 
@@ -127,7 +127,7 @@ def _read_past(source: Source, at: str) -> Subtree:
 
 
 def _read_backup(source: Source, folder: Path) -> Subtree:
-    from trioquorum.offline.snapshots import DumpFilter, dump
+    from trioquorum.server.storage.offline.snapshots import DumpFilter, dump
     from trioquorum.tools.backup import archive
 
     chroot = source.options.with_environment_chroot().chroot

@@ -19,7 +19,7 @@ from trioquorum.cli.shared import (
 )
 from trioquorum.cli.table import FittingTable, Line, console
 from trioquorum.errors import ConfigError
-from trioquorum.process.lifecycle import Exit
+from trioquorum.server.process.lifecycle import Exit
 from trioquorum.tools.takeover.checks import Kind, Login, read_file
 from trioquorum.tools.takeover.rolling_replace import Migration, Steps, Stuck, View
 

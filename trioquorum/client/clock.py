@@ -13,7 +13,7 @@ from typing import Final
 
 import anyio
 
-from trioquorum.runtime.loops import is_freezegun_active, loop_clock
+from trioquorum.system.introspection.loops import is_freezegun_active, loop_clock
 
 RESUME_POLL_S: Final = 0.5
 """The longest sleep of a task that must notice a resume, which no timer reports."""

@@ -17,7 +17,7 @@ from anyio.abc import TaskGroup
 
 from trioquorum.client.failures import common_reason, reraise
 from trioquorum.client.leases.loss import HeldLock
-from trioquorum.runtime.loops import on_trio
+from trioquorum.system.introspection.loops import on_trio
 
 
 @asynccontextmanager

@@ -17,9 +17,9 @@ from trioquorum.config.server import DATA_FOLDER
 from trioquorum.embedding.addresses import to_config, to_roster, uses_shared_ports
 from trioquorum.embedding.membership import Plan, Report, Roster
 from trioquorum.errors import ConfigError, StorageError
-from trioquorum.storage.disk_interface import Disk
-from trioquorum.storage.epochs import CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
-from trioquorum.storage.provenance import Origin
+from trioquorum.server.storage.disk_interface import Disk
+from trioquorum.server.storage.epochs import CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.provenance import Origin
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.reconfig import parse_config
 

@@ -17,10 +17,10 @@ from trioquorum.config import STANDALONE_CLIENT, ServerConfig, check
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events
-from trioquorum.peer.run import Surroundings, serve as serve_peer
-from trioquorum.process.program_log import log_events
-from trioquorum.process.trio_thread import TrioThread
-from trioquorum.runtime.green_threads import refuse_green_threads
+from trioquorum.server.peer.run import Surroundings, serve as serve_peer
+from trioquorum.server.process.program_log import log_events
+from trioquorum.system.introspection.green_threads import refuse_green_threads
+from trioquorum.system.trio_thread import TrioThread
 from trioquorum.transport import Address
 
 
@@ -154,7 +154,7 @@ async def _serve_with_admin(  # noqa: ASYNC128 - the peer reports the start
     url = config.admin or (config.me and config.me.admin)
     if not url and config.metrics is None:
         return await run(config, events, Surroundings())
-    from trioquorum.admin import server as admin, settings as admin_settings
+    from trioquorum.server.admin import server as admin, settings as admin_settings
 
     # ``admin_host`` restricts other machines to the metrics, where ``trioquorum serve`` would require a token.
     restricted = replace(config, admin_host=config.admin_host or urlsplit(url or "").hostname or "")

@@ -20,18 +20,18 @@ from trioquorum.errors import TrioquorumError
 from trioquorum.events import DigestMismatch, Event
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
-from trioquorum.peer.election.link_monitor import PROBE_INTERVAL_TICKS
+from trioquorum.server.peer.election.link_monitor import PROBE_INTERVAL_TICKS
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.needed_files import SIDE_FILES
+from trioquorum.server.storage.provenance import ORIGIN_FILE, encode_origin
+from trioquorum.server.storage.snapshot_files import SNAPSHOT, file_name
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.simulator.faulty_links import ChangedValue, LinkFaults
 from trioquorum.simulator.nemesis import NEMESIS_PEER_ID, FaultInjected
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.rollbacks import NoSafetyChecks
 from trioquorum.simulator.trace import Trace
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.needed_files import SIDE_FILES
-from trioquorum.storage.provenance import ORIGIN_FILE, encode_origin
-from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
-from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import new_network
 from trioquorum.tree.node import Node

@@ -12,11 +12,11 @@ from typing import Final, TypeVar
 import msgspec
 
 from trioquorum.errors import leaves
-from trioquorum.portable.processes import signal_blocked
-from trioquorum.process.cores import usable_cores
 from trioquorum.simulator.plan import KINDS, Plan, draw
 from trioquorum.simulator.simulation import Report, simulate
 from trioquorum.simulator.workloads import WORKLOADS
+from trioquorum.system.cores import usable_cores
+from trioquorum.system.platforms.processes import signal_blocked
 
 QUEUED_PER_JOB: Final = 2
 """Number of seeds queued per worker process, so that no worker waits for its next seed."""

@@ -11,11 +11,11 @@ from trioquorum.errors import RequestFailed, StorageError
 from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
+from trioquorum.server.storage.advice import Remedy, diagnose
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
 from trioquorum.simulator.checkers import trees
-from trioquorum.storage.advice import Remedy, diagnose
-from trioquorum.storage.database import Database
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.tree.data_tree import DataTree

@@ -17,11 +17,11 @@ import msgspec
 import trio
 
 from trioquorum.invariants import InvariantViolation, invariant
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.simulator.nemesis import NEMESIS_PEER_ID, FaultInjected
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.trace import Trace
 from trioquorum.simulator.tuning import LOCAL_DELAY_S
-from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import SimulatedNetwork, new_network
 

@@ -8,7 +8,7 @@ import msgspec
 import trio
 
 from trioquorum.errors import LinkClosed, PeerProtocolError
-from trioquorum.peer.links.java import NATIVE_MARKER
+from trioquorum.server.peer.links.java import NATIVE_MARKER
 from trioquorum.simulator.workloads.reconfig import ALTERNATE_PORTS
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT

@@ -16,21 +16,21 @@ from typing import BinaryIO, Final
 import msgspec
 import trio
 
-from trioquorum.admin import server as admin_server, task_tree
-from trioquorum.admin.controls import ControlledPeers, Controls, partitioned_from
-from trioquorum.admin.feed import MemberInfo, Recorder
-from trioquorum.admin.settings import AdminSettings, build_admin_settings, parse_origin
 from trioquorum.client import Client
 from trioquorum.config import PeerSpec, ServerConfig, Settings
 from trioquorum.errors import Code, ConnectFailed, RequestFailed, leaves
 from trioquorum.events import Event, Events
 from trioquorum.invariants import InvariantViolation
-from trioquorum.peer.run import Surroundings
-from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.process.lifecycle import explain
+from trioquorum.server.admin import server as admin_server, task_tree
+from trioquorum.server.admin.controls import ControlledPeers, Controls, partitioned_from
+from trioquorum.server.admin.feed import MemberInfo, Recorder
+from trioquorum.server.admin.settings import AdminSettings, build_admin_settings, parse_origin
+from trioquorum.server.peer.run import Surroundings
+from trioquorum.server.process.lifecycle import explain
 from trioquorum.simulator.nemesis import FaultInjected
 from trioquorum.simulator.plan import Plan
 from trioquorum.simulator.simulation import LineSink, Report, Trace, simulate
+from trioquorum.system.clocks import wall_clock_ms
 from trioquorum.testing.ensemble import MemoryEnsemble, open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, SimulatedNetwork, new_network, node_name
 from trioquorum.testing.peer import Life, MemoryPeer

@@ -12,11 +12,11 @@ import trio
 from trioquorum.errors import DiskFailed, StorageError, leaves
 from trioquorum.events import DamageFound, Event
 from trioquorum.invariants import invariant
+from trioquorum.server.storage.memory_disk import FREE_BYTES
+from trioquorum.server.storage.provenance import INITIALIZE_MARKER
 from trioquorum.simulator.faulty_links import LinkFaults
 from trioquorum.simulator.history import ClientHistory
 from trioquorum.simulator.plan import CLIENTS, Fault, Plan
-from trioquorum.storage.memory_disk import FREE_BYTES
-from trioquorum.storage.provenance import INITIALIZE_MARKER
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import SimulatedNetwork
 from trioquorum.testing.peer import Life

@@ -10,10 +10,10 @@ import trio
 
 from trioquorum.events import Audited, ClientKnown, Event, PeerStarted
 from trioquorum.invariants import invariant
+from trioquorum.server.storage.memory_disk import FREE_BYTES
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, ClientHistory
 from trioquorum.simulator.nemesis import Nemesis
-from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import SetDataTxn
 

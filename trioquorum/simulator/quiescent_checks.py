@@ -18,9 +18,9 @@ from trioquorum.events import (
     FilesPurged,
 )
 from trioquorum.invariants import InvariantViolation, invariant
+from trioquorum.server.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.simulator.checkers import sessions
 from trioquorum.simulator.convergence import converged_tree
-from trioquorum.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.testing import seeded
 from trioquorum.testing.ensemble import MemoryEnsemble
 from trioquorum.testing.network import SimulatedNetwork

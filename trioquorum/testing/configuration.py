@@ -8,7 +8,7 @@ from typing import Any, Final
 from trioquorum.config import PeerSpec, ServerConfig, Settings, check
 from trioquorum.config.peers_toml import Tables, parse_tables
 from trioquorum.limits import Limits
-from trioquorum.portable.sockets import reserve_port
+from trioquorum.system.platforms.sockets import reserve_port
 from trioquorum.transport import LOOPBACK, Address
 
 SettingsInput = Settings | Mapping[str, Any] | None

@@ -8,12 +8,18 @@ import msgspec
 
 from trioquorum.errors import PeerProtocolError, StorageError
 from trioquorum.invariants import invariant
-from trioquorum.storage import provenance
-from trioquorum.storage.epochs import NEXT_MEMBERSHIP_FILE
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, last_record, parse_records, previous_zxid
-from trioquorum.storage.memory_disk import Files
-from trioquorum.storage.set_aside import RESYNC_MARKER
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
+from trioquorum.server.storage import provenance
+from trioquorum.server.storage.epochs import NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.log_format import (
+    HEADER,
+    RECORD_OVERHEAD_BYTES,
+    last_record,
+    parse_records,
+    previous_zxid,
+)
+from trioquorum.server.storage.memory_disk import Files
+from trioquorum.server.storage.set_aside import RESYNC_MARKER
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 
 _TRANSIENT: Final = (NEXT_MEMBERSHIP_FILE, RESYNC_MARKER, provenance.INITIALIZE_MARKER)
 

@@ -14,13 +14,13 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import ConnectFailed, LinkClosed, LocalProtocolError, PeerProtocolError
 from trioquorum.events import DigestMismatch, Established, Event, Events, StateChanged
-from trioquorum.peer.run import Surroundings, serve
-from trioquorum.pipeline.leader import LeaderService
-from trioquorum.process.clocks import monotonic_s, wall_clock_ms
-from trioquorum.process.program_log import log_events
-from trioquorum.process.trio_thread import Main, ThreadEnded, TrioThread
-from trioquorum.storage.database import Database
-from trioquorum.storage.memory_disk import Effect, MemoryDisk
+from trioquorum.server.peer.run import Surroundings, serve
+from trioquorum.server.pipeline.leader import LeaderService
+from trioquorum.server.process.program_log import log_events
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.memory_disk import Effect, MemoryDisk
+from trioquorum.system.clocks import monotonic_s, wall_clock_ms
+from trioquorum.system.trio_thread import Main, ThreadEnded, TrioThread
 from trioquorum.testing.configuration import ReservedPort
 from trioquorum.testing.partitions import CutLink, Cuts
 from trioquorum.testing.shared_clock import SharedClock

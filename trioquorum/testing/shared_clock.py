@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from trioquorum.process.trio_thread import Main
+from trioquorum.system.trio_thread import Main
 
 BUSY_TURNS_MAX: Final = 200
 """A loop that is never idle lets the clock advance after this many turns, so that timeouts still work under load."""

@@ -3,11 +3,11 @@
 import json
 from random import Random
 
-from trioquorum.storage.completeness import COMPLETE_FILE
-from trioquorum.storage.log_format import HEADER, RECORD_HEADER_BYTES, SECTOR_BYTES, last_record
-from trioquorum.storage.memory_disk import Files
-from trioquorum.storage.provenance import ORIGIN_FILE
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
+from trioquorum.server.storage.completeness import COMPLETE_FILE
+from trioquorum.server.storage.log_format import HEADER, RECORD_HEADER_BYTES, SECTOR_BYTES, last_record
+from trioquorum.server.storage.memory_disk import Files
+from trioquorum.server.storage.provenance import ORIGIN_FILE
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 
 
 def drop_sectors(data: bytes, at: int, rng: Random, *, drops_first: bool) -> bytes:

@@ -29,12 +29,12 @@ from trioquorum.client import Client, NoAuthError, connect_tcp
 from trioquorum.client.walk import call_for_each, remove_tree, walk
 from trioquorum.errors import TrioquorumError
 from trioquorum.events import Event, SessionClosed, SessionExpired
-from trioquorum.pipeline.leader import LeaderService
-from trioquorum.portable.processes import after_fork, open_files_max, raise_open_file_limit
-from trioquorum.process.clocks import monotonic_s
-from trioquorum.process.lifecycle import explain
-from trioquorum.process.trio_thread import TrioThread
-from trioquorum.runtime.missing_attributes import look_up_or_raise
+from trioquorum.server.pipeline.leader import LeaderService
+from trioquorum.server.process.lifecycle import explain
+from trioquorum.system.clocks import monotonic_s
+from trioquorum.system.introspection.missing_attributes import look_up_or_raise
+from trioquorum.system.platforms.processes import after_fork, open_files_max, raise_open_file_limit
+from trioquorum.system.trio_thread import TrioThread
 from trioquorum.testing.arguments import check_groups, check_ids, missing_attribute_error
 from trioquorum.testing.configuration import ReservedPort, SettingsInput, build_configs, has_tls
 from trioquorum.testing.server_thread import ServerThread, ThreadNetwork

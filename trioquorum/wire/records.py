@@ -2,7 +2,7 @@
 
 To add an operation:
 
-1. Define it here, and name it in ``server/op_names.py``.
+1. Define it here, and name it in ``client_port/op_names.py``.
 2. Handle a read in ``pipeline/reads.py`` and ``tree/reads.py``. If its reply can be large, add it to
    ``pipeline/slices.py``, ``_LARGE_REPLY_OPS`` and ``_CHILDREN_READS``, or it stalls other clients and escapes
    back-pressure.

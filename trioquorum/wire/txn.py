@@ -11,7 +11,7 @@ from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, w
 from msgspec.structs import replace
 
 from trioquorum.errors import PeerProtocolError
-from trioquorum.net.framing import LONG_BYTES
+from trioquorum.system.net.framing import LONG_BYTES
 from trioquorum.wire.fields import (
     LENGTH_BYTES,
     decode_buffer,

@@ -19,9 +19,9 @@ from bench.scenarios.instructions.replay import take_reading
 from bench.scenarios.production.client import Request
 from bench.scenarios.production.crowd import WORK, add_watch, encode_acl
 from bench.scenarios.production.workloads import MULTI_READ, create, delete, get, multi, set_data
-from trioquorum.pipeline.audit import Audit
-from trioquorum.process import log
-from trioquorum.server.connection import Connection
+from trioquorum.server.client_port.connection import Connection
+from trioquorum.server.pipeline.audit import Audit
+from trioquorum.server.process import log
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.records import Op
 

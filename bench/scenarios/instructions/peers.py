@@ -12,23 +12,23 @@ from typing import Final
 from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.metrics.collector import Metrics
-from trioquorum.pipeline.auth import Authentication
-from trioquorum.pipeline.connection_state import ClientState
-from trioquorum.pipeline.leader import FRAME_BYTES, LeaderService
-from trioquorum.pipeline.learner import LearnerReceiver, LearnerService
-from trioquorum.pipeline.learner_effects import LearnerEffects
-from trioquorum.pipeline.options import ServiceOptions
-from trioquorum.pipeline.service import Service
-from trioquorum.pipeline.stats import ServerStats
-from trioquorum.server.admission import Admission, ClientSide, ConnectionThrottle
-from trioquorum.server.connection import Connection
-from trioquorum.storage.database import Database
-from trioquorum.storage.log_format import encode_records
-from trioquorum.storage.log_queue import LogQueue
-from trioquorum.storage.log_writer import DiskSpaceMonitor, LogWriter
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.txn_log import TxnLog
+from trioquorum.server.client_port.admission import Admission, ClientSide, ConnectionThrottle
+from trioquorum.server.client_port.connection import Connection
+from trioquorum.server.metrics.collector import Metrics
+from trioquorum.server.pipeline.auth import Authentication
+from trioquorum.server.pipeline.connection_state import ClientState
+from trioquorum.server.pipeline.leader import FRAME_BYTES, LeaderService
+from trioquorum.server.pipeline.learner import LearnerReceiver, LearnerService
+from trioquorum.server.pipeline.learner_effects import LearnerEffects
+from trioquorum.server.pipeline.options import ServiceOptions
+from trioquorum.server.pipeline.service import Service
+from trioquorum.server.pipeline.stats import ServerStats
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.log_format import encode_records
+from trioquorum.server.storage.log_queue import LogQueue
+from trioquorum.server.storage.log_writer import DiskSpaceMonitor, LogWriter
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.txn_log import TxnLog
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.sessions import SessionIds
 from trioquorum.wire.quorum import PacketType, QuorumPacket, encode_frames

@@ -15,7 +15,7 @@ from bench.scenarios.production import crowd
 from bench.scenarios.production.client import Request
 from bench.scenarios.production.crowd import READ_ONLY, WORK
 from bench.scenarios.production.workloads import MULTI, MULTI_READ, VALUE, check, create, delete, get, multi, succeeded
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.wire.records import Op
 
 BATCH: Final = 32

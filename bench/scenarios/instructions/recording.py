@@ -10,7 +10,7 @@ from bench.scenarios.instructions.peers import Ensemble
 from bench.scenarios.instructions.replay import Recording, Turns
 from bench.scenarios.production import workloads
 from bench.scenarios.production.client import Request, Script
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 
 CLIENTS_MAX: Final = workloads.CLIENTS + 1
 SESSION_TIMEOUT_MS: Final = 30_000

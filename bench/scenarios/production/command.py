@@ -20,7 +20,7 @@ from bench.scenarios.production.crowding import crowded
 from bench.scenarios.production.ensembles import TLS_MODES, JavaEnsemble, OurEnsemble, other_build
 from bench.scenarios.production.workloads import STEADY
 from bench.servers import comparators, java
-from trioquorum.portable.processes import raise_open_file_limit
+from trioquorum.system.platforms.processes import raise_open_file_limit
 
 WORKLOADS: Final = (*STEADY, "storm", "join")
 JOIN_ZNODES_PER_HEAP_MB: Final = 500

@@ -5,21 +5,23 @@ from tests.bugs.checkers import FailingTest
 from tests.bugs.planting import Bug, edit, prepend
 
 backup_ends_kept_connections = Bug(
-    edit("peer.leader.leading:Leading.new_leader_acked", "if is_backup(handler.sid):", "if False:"),
+    edit("server.peer.leader.leading:Leading.new_leader_acked", "if is_backup(handler.sid):", "if False:"),
     FailingTest("the clients of the followers were disconnected", short_run),
 )
 
 leader_remembers_every_backup = Bug(
-    edit("peer.leader.discovery:LeaderDiscovery.epoch_to_propose", "if not is_backup(sid):", "if True:"),
+    edit("server.peer.leader.discovery:LeaderDiscovery.epoch_to_propose", "if not is_backup(sid):", "if True:"),
     FailingTest("a table grows", short_run),
 )
 
 probes_evict_the_election = Bug(
-    prepend("admin.event_broadcaster:Hub.is_routine", "return False"),
+    prepend("server.admin.event_broadcaster:Hub.is_routine", "return False"),
     FailingTest("explain has changed its report", short_run),
 )
 
 full_history_is_dropped_at_once = Bug(
-    edit("peer.upkeep.snapshot_scheduler:SnapshotScheduler._find_excess", "if space.free_bytes < 0:", "if True:"),
+    edit(
+        "server.peer.upkeep.snapshot_scheduler:SnapshotScheduler._find_excess", "if space.free_bytes < 0:", "if True:"
+    ),
     FailingTest("HistoryUnavailable", short_run),
 )

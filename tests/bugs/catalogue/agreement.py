@@ -2,7 +2,9 @@
 
 from tests.bugs.checkers import FailingTest, ModelChecker, Simulator
 from tests.bugs.planting import Bug, edit, prepend
-from tests.peer.leader.test_forgotten_promise import test_lost_disk_establishes_no_second_leader as forgotten_promise
+from tests.server.peer.leader.test_forgotten_promise import (
+    test_lost_disk_establishes_no_second_leader as forgotten_promise,
+)
 
 AGREEMENT = "zab.handshake:EpochAgreement"
 ACCEPT_EPOCH = "zab.learner:Learner._accept_epoch"

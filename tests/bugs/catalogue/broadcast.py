@@ -5,7 +5,7 @@ from tests.bugs.planting import Bug, append, edit, prepend
 from tests.simulator.directed_plans import LINK_FAULT_PLANS
 
 LEADER = "zab.leader:Leader"
-SERVICE = "pipeline.leader:LeaderService"
+SERVICE = "server.pipeline.leader:LeaderService"
 
 COMMIT = "a quorum's disks first, then COMMIT"
 IN_ORDER = "commits are applied in the order of the log"
@@ -28,7 +28,7 @@ observers_acknowledge_and_count = Bug(  # quorum-protocol §13
 )
 
 observers_are_asked_as_followers = Bug(
-    prepend("peer.leader.leading:Leading.synchronize", "handler.participant = True"),
+    prepend("server.peer.leader.leading:Leading.synchronize", "handler.participant = True"),
     Simulator("observers get INFORM, followers PROPOSAL", observers=1, seeds=4),
 )
 
@@ -49,7 +49,7 @@ commits_in_another_order = Bug(
 )
 
 acknowledgements_of_learners_dropped = Bug(  # quorum-protocol §8
-    prepend("peer.leader.leading:Leading.ack_handler", "return lambda zxid: None"),
+    prepend("server.peer.leader.leading:Leading.ack_handler", "return lambda zxid: None"),
     Simulator(*NEVER, "all peers hold the same tree", safety_s=3.0),
 )
 
@@ -68,16 +68,19 @@ applied_when_it_is_proposed = Bug(  # design §4
 )
 
 next_role_before_the_log_is_drained = Bug(  # trap 27, ZOOKEEPER-4541
-    edit("storage.log_writer:LogWriter.end_role", "self.drained()", "trio.lowlevel.checkpoint()"),
+    edit("server.storage.log_writer:LogWriter.end_role", "self.drained()", "trio.lowlevel.checkpoint()"),
     Simulator("the log is drained before the next role", kinds=("slow_disk", "crash", "stop"), seeds=8, flush_s=0.1),
 )
 
 ack_without_a_leader_kills_the_log = Bug(  # trap 28, ZOOKEEPER-4409
-    edit("peer.context:PeerContext.watching_flushes", "self.log.on_flushed = _ignore", "pass"),
+    edit("server.peer.context:PeerContext.watching_flushes", "self.log.on_flushed = _ignore", "pass"),
     edit(
-        "peer.learner.following:Following.run", "finally:", "finally:", "    self._effects.error = LinkClosed(reason)"
+        "server.peer.learner.following:Following.run",
+        "finally:",
+        "finally:",
+        "    self._effects.error = LinkClosed(reason)",
     ),
-    prepend("pipeline.learner_effects:LearnerEffects.flushed", "if hasattr(self, 'error'): raise self.error"),
+    prepend("server.pipeline.learner_effects:LearnerEffects.flushed", "if hasattr(self, 'error'): raise self.error"),
     Simulator("LinkClosed", kinds=("crash", "break_links", "slow_disk"), seeds=8),
 )
 

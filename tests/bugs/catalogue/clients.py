@@ -5,8 +5,8 @@ from tests.bugs.planting import Bug, append, edit, prepend
 from tests.simulator.directed_plans import directed_plan
 from tests.simulator.leader_changes import fault
 
-SERVICE = "pipeline.service:Service"
-CLIENT = "pipeline.connection_state:ClientState"
+SERVICE = "server.pipeline.service:Service"
+CLIENT = "server.pipeline.connection_state:ClientState"
 TRIGGERED = "tree.watches:WatchTable._triggered_here"
 
 ANSWER = "a quorum's disks first, then the answer"
@@ -105,7 +105,7 @@ reply_before_the_commit = Bug(  # design §1
 )
 
 reply_overtakes_the_unsent_buffer = Bug(  # This corrupts the byte stream of a client that reads slowly.
-    edit("server.sockets:Sockets._send", "0 if client.unsent else"),
+    edit("server.client_port.sockets:Sockets._send", "0 if client.unsent else"),
     Simulator(
         "servers follow the protocol",
         "a server reports its state correctly",
@@ -134,16 +134,16 @@ sliced_read_loses_its_position = Bug(
 # The audit log and the metrics
 
 write_of_a_disconnected_client_is_not_audited = Bug(
-    prepend("pipeline.audit:Audit.submitted", "bug_state[self, client.session, client.fence] = client"),
+    prepend("server.pipeline.audit:Audit.submitted", "bug_state[self, client.session, client.fence] = client"),
     prepend(
-        "pipeline.audit:Audit._log",
+        "server.pipeline.audit:Audit._log",
         "if getattr(bug_state.get((self, write.session, write.fence)), 'closing', False): return",
     ),
     Simulator("is audited", seeds=3, workloads=("pipelining",), settings={"audit_enabled": True}),
 )
 
 writes_are_not_audited = Bug(
-    prepend("pipeline.audit:Audit.log_outcome", "return"),
+    prepend("server.pipeline.audit:Audit.log_outcome", "return"),
     DirectedPlan(
         directed_plan(
             fault("crash_all", 2.0, lasts_s=0.5), safety_s=4.0, pause_s=0.3, settings={"audit_enabled": True}
@@ -154,6 +154,6 @@ writes_are_not_audited = Bug(
 )
 
 counts_the_root_once = Bug(  # config §5
-    prepend("server.metric_values:node_count", "return len(tree.nodes)"),
+    prepend("server.client_port.metric_values:node_count", "return len(tree.nodes)"),
     Simulator("a server reports its state correctly"),
 )

@@ -2,7 +2,7 @@
 
 from tests.bugs.checkers import DirectedPlan, FailingTest
 from tests.bugs.planting import Bug, edit, prepend
-from tests.peer.leader.test_clock_monitor import test_late_packets_do_not_set_the_time_back as late_packets
+from tests.server.peer.leader.test_clock_monitor import test_late_packets_do_not_set_the_time_back as late_packets
 from tests.simulator.directed_plans import directed_plan
 from tests.simulator.leader_changes import fault
 from trioquorum.simulator.wrong_clocks import CORRECTION_RULE, WRONG_CLOCK_RULE

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import trio
 
-from tests.admin import test_http as http
 from tests.bugs.catalogue.recovery import cache_disk_states
 from tests.bugs.checkers import FailingTest
 from tests.bugs.planting import Bug, edit, prepend
@@ -18,11 +17,12 @@ from tests.protocol.recovery import (
     test_file_systems as file_systems,
     test_interruptions as crashes,
 )
+from tests.server.admin import test_http as http
 from tests.tools.monitor import test_refusals as refusals, test_status as status
-from trioquorum.storage import disk
+from trioquorum.server.storage import disk
 
 BACKUP = "tools.backup"
-FREE_BYTES = "storage.system:System.free_bytes"
+FREE_BYTES = "server.storage.system:System.free_bytes"
 
 case = partial(FailingTest, marks=["nightly", "realtime"], prepare=cache_disk_states)
 empty_servers_first = commands.test_data_is_kept_from_empty_servers_that_started_before_its_last_write
@@ -83,7 +83,7 @@ restore_ignores_the_age_of_the_backup = Bug(
 )
 
 old_logs_undo_a_restore = Bug(
-    prepend("storage.verdict:has_logs_from_before_restore", "return False"),
+    prepend("server.storage.verdict:has_logs_from_before_restore", "return False"),
     case("DID NOT RAISE", crashes.test_restore_is_not_undone_by_logs_left_in_the_log_directory),
 )
 
@@ -111,34 +111,34 @@ recover_trusts_an_incomplete_replica = Bug(
 )
 
 interrupted_recover_is_not_finished = Bug(
-    edit("storage.set_aside:finish_set_aside", "elif recovered.is_dir() or", "elif"),
+    edit("server.storage.set_aside:finish_set_aside", "elif recovered.is_dir() or", "elif"),
     case("== before", crashes.test_recovery_interrupted_at_each_step_never_leaves_an_empty_directory),
 )
 
 truncated_log_counts_as_complete = Bug(
-    edit("offline.logs:_cut", "encode_complete(0, truncation_loss(zxid), truncated_to=zxid)", "b'{}'"),
+    edit("server.storage.offline.logs:_cut", "encode_complete(0, truncation_loss(zxid), truncated_to=zxid)", "b'{}'"),
     case("the truncation was not recorded", commands.test_truncated_directory_of_zookeeper_is_incomplete),
 )
 
 purge_does_not_free_a_nearly_full_disk = Bug(
-    edit("offline.logs:purge", "await remove(compact)", "pass"),
+    edit("server.storage.offline.logs:purge", "await remove(compact)", "pass"),
     case("== kept", commands.test_purge_keeps_one_snapshot_on_a_nearly_full_disk, free_bytes=1000, kept=1),
 )
 
 # File systems
 
 directory_fsync_is_required = Bug(
-    edit("storage.disk:sync_directory", "error.errno not in _UNSUPPORTED_ERRNOS", "True"),
+    edit("server.storage.disk:sync_directory", "error.errno not in _UNSUPPORTED_ERRNOS", "True"),
     lacking("Invalid argument", disk, "flush_path", file_systems.fail_with(errno.EINVAL), "directory fsync"),
 )
 
 failed_directory_fsync_is_ignored = Bug(
-    edit("storage.disk:sync_directory", "error.errno not in _UNSUPPORTED_ERRNOS", "False"),
+    edit("server.storage.disk:sync_directory", "error.errno not in _UNSUPPORTED_ERRNOS", "False"),
     case("DID NOT RAISE", file_systems.test_failed_directory_fsync_is_still_fatal),
 )
 
 file_locks_are_required = Bug(
-    edit("storage.disk:_lock", "error.errno in _UNSUPPORTED_ERRNOS", "False"),
+    edit("server.storage.disk:_lock", "error.errno in _UNSUPPORTED_ERRNOS", "False"),
     lacking("cannot be locked", disk, "lock_file", file_systems.fail_with(errno.ENOLCK), "file locks"),
 )
 
@@ -153,27 +153,28 @@ reported_size_is_required = Bug(
 )
 
 limited_file_system_is_not_reported = Bug(
-    prepend("peer.run:_report_limitations", "return"), case("file locks", small_volume)
+    prepend("server.peer.run:_report_limitations", "return"), case("file locks", small_volume)
 )
 
 reserve_exceeds_the_volume = Bug(
-    edit("peer.run:serve", "disk_reserve(config)", "config.disk_reserve_bytes"), case("SYSTEMERROR", small_volume)
+    edit("server.peer.run:serve", "disk_reserve(config)", "config.disk_reserve_bytes"),
+    case("SYSTEMERROR", small_volume),
 )
 
 # Messages and the admin port
 
 denied_access_does_not_name_the_owner = Bug(
-    prepend("storage.async_log_file:access_hint", "return ''"),
+    prepend("server.storage.async_log_file:access_hint", "return ''"),
     case("belongs to user", file_systems.test_file_of_another_user_is_named_with_the_fix),
 )
 
 log_of_zookeeper_3_4_does_not_name_its_setting = Bug(
-    prepend("storage.verdict:_diagnose_missing_snapshot", "return Diagnosis('there is a log but no snapshot')"),
+    prepend("server.storage.verdict:_diagnose_missing_snapshot", "return Diagnosis('there is a log but no snapshot')"),
     case("did not match", commands.test_log_of_zookeeper_3_4_is_refused_with_the_setting_that_loads_it),
 )
 
 refusal_is_forgotten = Bug(
-    prepend("metrics.refusals:ActiveRefusals._begin", "return"),
+    prepend("server.metrics.refusals:ActiveRefusals._begin", "return"),
     case("first", refusals.test_client_refusal_expires_and_keeps_its_first_reason_for_the_alert),
 )
 
@@ -188,7 +189,7 @@ status_misses_an_unlisted_leader = Bug(
 )
 
 chunked_upload_is_refused = Bug(
-    edit("admin.http:_parse", 'and "content-length" in headers'),
+    edit("server.admin.http:_parse", 'and "content-length" in headers'),
     FailingTest("assert (400,", upload_in_chunks, marks=["long", "realtime"]),
 )
 

@@ -3,9 +3,9 @@
 from tests.bugs.checkers import ModelChecker, Simulator
 from tests.bugs.planting import Bug, append, edit, prepend
 
-APPEND = "storage.log_queue:LogQueue.append"
-EPOCHS = "storage.epochs:Epochs"
-FLUSH = "storage.async_log_file:NowaitFile.flush"
+APPEND = "server.storage.log_queue:LogQueue.append"
+EPOCHS = "server.storage.epochs:Epochs"
+FLUSH = "server.storage.async_log_file:NowaitFile.flush"
 NEW_LEADER = "zab.learner:Learner._on_new_leader"
 
 ACK = "the log first, then ACK"
@@ -59,7 +59,7 @@ accepted_epoch_of_the_leader_only_in_memory = Bug(  # quorum-protocol §7.1, rul
 )
 
 prepared_file_of_another_epoch_is_taken = Bug(  # disk-format §6
-    edit("storage.disk:SmallFiles.write_atomic", "== data", "is not None"),
+    edit("server.storage.disk:SmallFiles.write_atomic", "== data", "is not None"),
     Simulator("acceptedEpoch first", "currentEpoch first", "epochs never decrease", kinds=("stop", "crash"), seeds=6),
 )
 
@@ -94,14 +94,18 @@ failed_write_of_an_epoch_ignored = Bug(  # quorum-protocol §21
 )
 
 data_of_a_failed_flush_is_not_written_again = Bug(  # Rebello et al., USENIX ATC 2020
-    edit("storage.txn_log:TxnLog.recover", "self._append_bytes_max", "0"),
+    edit("server.storage.txn_log:TxnLog.recover", "self._append_bytes_max", "0"),
     Simulator(VOTE, ACK, COMMIT, kinds=("failed_flush",), seeds=6),
 )
 
 # Snapshots (disk-format §4 to §6)
 
 snapshot_of_the_leader_not_written = Bug(  # trap 13, ZOOKEEPER-2872
-    edit("storage.database:Database._install", "self._write_snapshot(tree, exact=False)", "trio.lowlevel.checkpoint()"),
+    edit(
+        "server.storage.database:Database._install",
+        "self._write_snapshot(tree, exact=False)",
+        "trio.lowlevel.checkpoint()",
+    ),
     Simulator(
         HISTORY,
         "history first",
@@ -114,7 +118,7 @@ snapshot_of_the_leader_not_written = Bug(  # trap 13, ZOOKEEPER-2872
 
 fuzzy_snapshot_named_by_its_end = Bug(  # The trailer gets the same zxid, or the server rejects the file as misnamed.
     prepend(
-        "storage.snapshot_files:write_snapshot",
+        "server.storage.snapshot_files:write_snapshot",
         "import struct, zlib",
         "data = b''",
         "for chunk in snapshot_chunks(tree, tree.last_zxid, chunk_bytes, exact=exact):",
@@ -135,7 +139,7 @@ fuzzy_snapshot_named_by_its_end = Bug(  # The trailer gets the same zxid, or the
 )
 
 purge_removes_the_log_that_follows_the_snapshot = Bug(
-    edit("storage.retention:purge", "oldest, first_log,", "oldest, min(oldest + 1, begun[-1][0]),"),
+    edit("server.storage.retention:purge", "oldest, first_log,", "oldest, min(oldest + 1, begun[-1][0]),"),
     Simulator(
         "every snapshot that stays",
         seeds=4,
@@ -145,12 +149,12 @@ purge_removes_the_log_that_follows_the_snapshot = Bug(
 )
 
 purge_keeps_only_one_snapshot = Bug(  # This goes unnoticed until that snapshot is damaged.
-    prepend("storage.retention:purge", "keep = 1"),
+    prepend("server.storage.retention:purge", "keep = 1"),
     Simulator("as many snapshots stay as are wanted", limits={"snap_count": 20, "snapshots_kept": 3}),
 )
 
 refuses_to_start_though_an_older_snapshot_is_whole = Bug(
-    edit("storage.snapshot_files:CANDIDATES_MAX", "100", "1"),
+    edit("server.storage.snapshot_files:CANDIDATES_MAX", "100", "1"),
     Simulator(
         "none of the",
         kinds=("flipped_bit",),

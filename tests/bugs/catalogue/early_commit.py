@@ -70,18 +70,20 @@ counted_past_a_sync = Bug(
 )
 
 sync_of_a_leader_that_is_behind = Bug(
-    prepend("pipeline.leader:LeaderService.submit_sync", "self.syncs_wait = False"),
+    prepend("server.pipeline.leader:LeaderService.submit_sync", "self.syncs_wait = False"),
     Simulator("a sync", seeds=8, delay_s=0.05),
 )
 
 sync_answered_at_once = Bug(
-    prepend("pipeline.learner:LearnerService.submit_sync", "self.syncs_wait = False", "return False"),
+    prepend("server.pipeline.learner:LearnerService.submit_sync", "self.syncs_wait = False", "return False"),
     Simulator("a sync", seeds=8, delay_s=0.05),
 )
 
 sync_overtakes_what_is_gathered = Bug(
-    edit("pipeline.leader:LeaderService.begin_sync", "self._propose()"),
-    append("pipeline.leader:LeaderService.begin_sync", "if sid != self.machine.my_id: self._deliver_with_syncs([])"),
+    edit("server.pipeline.leader:LeaderService.begin_sync", "self._propose()"),
+    append(
+        "server.pipeline.leader:LeaderService.begin_sync", "if sid != self.machine.my_id: self._deliver_with_syncs([])"
+    ),
     Simulator("a sync is answered after", seeds=4),
 )
 

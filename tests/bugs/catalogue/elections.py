@@ -21,7 +21,7 @@ NO_LEADER = "no leader is elected"
 
 vote_with_what_is_applied = Bug(  # trap 12, ZOOKEEPER-2845: the log may be ahead of the tree.
     prepend(
-        "storage.database:Database.fast_forward",
+        "server.storage.database:Database.fast_forward",
         "log = self.committed_log",
         "del log._records[log._applied :]",
         "return",

@@ -9,8 +9,8 @@ from tests.simulator.leader_changes import fault
 from trioquorum.simulator import gray_failures
 from trioquorum.simulator.gray_failures import RULE, GrayFailure
 
-FOLLOWING = "peer.learner.following:Following"
-HANDLER = "peer.learner_master.handler:LearnerHandler"
+FOLLOWING = "server.peer.learner.following:Following"
+HANDLER = "server.peer.learner_master.handler:LearnerHandler"
 
 HANDS_OVER = "a slow leader hands over to a healthy peer"
 NEVER = ("a healed ensemble serves", "every call of a client ends", "an abandoned session expires", "writes continue")
@@ -93,12 +93,12 @@ waits_for_a_silent_leader_for_ever = Bug(
 )
 
 process_pauses_go_unnoticed = Bug(
-    prepend("peer.upkeep.health:Health._record_pause", "return"),
+    prepend("server.peer.upkeep.health:Health._record_pause", "return"),
     Simulator(HANDS_OVER, seeds=10, **IDLE | {"settings": TIMES | {"sync_limit_ticks": 5}}),
 )
 
 slow_flushes_go_unnoticed = Bug(
-    prepend("peer.upkeep.health:Health._record_flush", "return"), Simulator(HANDS_OVER, seeds=10, **IDLE)
+    prepend("server.peer.upkeep.health:Health._record_flush", "return"), Simulator(HANDS_OVER, seeds=10, **IDLE)
 )
 
 slow_links_go_unnoticed = Bug(
@@ -113,18 +113,19 @@ full_leader_keeps_leading = Bug(
 )
 
 small_batches_wait_for_the_leaders_own_log = Bug(
-    prepend("storage.log_queue:NowaitWriter.set_flush_deadline", "return"),
+    prepend("server.storage.log_queue:NowaitWriter.set_flush_deadline", "return"),
     Simulator("writes continue while a quorum of disks works", **NO_FAULTS),
 )
 
 leadership_goes_to_a_peer_whose_disk_hangs = Bug(
-    prepend("storage.epochs:Epochs.probe_disk", "return await trio.lowlevel.checkpoint()"),
+    prepend("server.storage.epochs:Epochs.probe_disk", "return await trio.lowlevel.checkpoint()"),
     Simulator("the successor of a handover has a working disk", **NO_FAULTS),
 )
 
 end_of_an_old_link_removes_the_new_one = Bug(
     prepend(
-        "peer.learner_master.handler:LearnerPort.on_learner_left", "handler = self.handlers.get(handler.sid, handler)"
+        "server.peer.learner_master.handler:LearnerPort.on_learner_left",
+        "handler = self.handlers.get(handler.sid, handler)",
     ),
     Simulator("a restarted follower keeps its new link", **NO_FAULTS),
 )

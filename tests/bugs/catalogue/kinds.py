@@ -59,7 +59,7 @@ members_does_not_name_the_cause = Bug(
 # status and sessions
 
 leader_without_clients_hides_its_role = Bug(
-    edit("server.four_letter:answer", "not shared.config.leader_serves", "False"),
+    edit("server.client_port.four_letter:answer", "not shared.config.leader_serves", "False"),
     case("status shows wrong roles", "leader-serves-no", "healthy", "status", FailingOnServers),
 )
 
@@ -95,13 +95,13 @@ takeover_does_not_name_leader_serves = Bug(
 )
 
 handover_does_not_name_the_cause = Bug(
-    prepend("peer.leader.handover:HandoverDriver._describe_obstacle", "return 'it must follow'"),
+    prepend("server.peer.leader.handover:HandoverDriver._describe_obstacle", "return 'it must follow'"),
     case("expected 'weight 0'", "weights", "degraded", "handover", FailingOnServers),
 )
 
 standalone_server_denies_that_it_leads = Bug(
     edit(
-        "peer.leader.standalone:StandaloneTerm.hand_over",
+        "server.peer.leader.standalone:StandaloneTerm.hand_over",
         "this is a standalone server, so no other server can lead",
         "this peer does not lead",
     ),

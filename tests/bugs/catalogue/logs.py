@@ -7,7 +7,7 @@ from tests.bugs.planting import Bug, edit, prepend
 from tests.simulator.leader_changes import fault
 from trioquorum.simulator.workloads.base import CLIENTS
 
-LOG = "storage.txn_log:TxnLog"
+LOG = "server.storage.txn_log:TxnLog"
 
 ACK = "the log first, then ACK"
 TRUNCATION_POINT = "recovery ends at the truncation point"
@@ -60,8 +60,8 @@ POWER_FAILS_WITH_PROPOSALS_IN_FLIGHT = Simulator(
 )
 
 checksums_of_the_log_ignored = Bug(
-    edit("storage.log_format:parse_records", "adler32(payload) != checksum", "False"),
-    edit("storage.log_format:skip_records", "if adler32(", "if False and adler32("),
+    edit("server.storage.log_format:parse_records", "adler32(payload) != checksum", "False"),
+    edit("server.storage.log_format:skip_records", "if adler32(", "if False and adler32("),
     Simulator(
         *("digests", "same", "Corrupt", "commits"),
         kinds=("flipped_bit",),
@@ -82,7 +82,7 @@ torn_tail_left_in_place = Bug(  # Both the recovery and the opening of the log w
 )
 
 reordered_flush_is_damage = Bug(
-    prepend("storage.torn_flush:find_cause", "return Cause.DAMAGE"),
+    prepend("server.storage.torn_flush:find_cause", "return Cause.DAMAGE"),
     Simulator(
         "CorruptLog",
         workloads=WRITERS,
@@ -96,7 +96,7 @@ reordered_flush_is_damage = Bug(
 )
 
 log_that_never_began_is_damage = Bug(  # trap 33, ZOOKEEPER-2332
-    prepend("storage.txn_log:was_never_flushed", "await trio.lowlevel.checkpoint()", "return False"),
+    prepend("server.storage.txn_log:was_never_flushed", "await trio.lowlevel.checkpoint()", "return False"),
     Simulator("CorruptLog", seeds=20, **ROLLS),
 )
 
@@ -132,21 +132,21 @@ truncation_takes_one_file_too_many = Bug(
 )
 
 truncation_keeps_newer_snapshots = Bug(
-    prepend("storage.snapshot_files:remove_after", "return await trio.lowlevel.checkpoint()"),
+    prepend("server.storage.snapshot_files:remove_after", "return await trio.lowlevel.checkpoint()"),
     Simulator(TRUNCATION_POINT, seeds=4, limits=SNAPSHOTS),
 )
 
 truncation_that_failed_ignored = Bug(  # trap 19, ZOOKEEPER-3701
-    prepend("storage.database:Database.truncate", "return await trio.lowlevel.checkpoint()"),
+    prepend("server.storage.database:Database.truncate", "return await trio.lowlevel.checkpoint()"),
     POWER_FAILS_WITH_PROPOSALS_IN_FLIGHT,
 )
 
 truncation_in_memory_only = Bug(  # quorum-protocol §22
-    edit("storage.log_writer:LogWriter.truncate", "await self._log.truncate(zxid)", "pass"),
-    edit("storage.log_writer:LogWriter.truncate", "self._log.last_zxid", "zxid"),
+    edit("server.storage.log_writer:LogWriter.truncate", "await self._log.truncate(zxid)", "pass"),
+    edit("server.storage.log_writer:LogWriter.truncate", "self._log.last_zxid", "zxid"),
     POWER_FAILS_WITH_PROPOSALS_IN_FLIGHT,
 )
 
 truncation_of_one_too_many = Bug(  # quorum-protocol §9
-    prepend("storage.database:Database.truncate", "zxid -= 1"), POWER_FAILS_WITH_PROPOSALS_IN_FLIGHT
+    prepend("server.storage.database:Database.truncate", "zxid -= 1"), POWER_FAILS_WITH_PROPOSALS_IN_FLIGHT
 )

@@ -50,7 +50,7 @@ def model_of_loss(kind):
 
 
 new_list_decides_at_once = Bug(
-    prepend("peer.membership.members:Members.written_under", "return (self.committed,)"),
+    prepend("server.peer.membership.members:Members.written_under", "return (self.committed,)"),
     Simulator(*LOST, kinds=("new_list",), **FIVE),
 )
 
@@ -81,7 +81,8 @@ empty_leader_ignores_its_observers = Bug(
 )
 
 running_server_ignores_deleted_files = Bug(
-    prepend("storage.needed_files:NeededFiles.find_lost", "return []"), accident("deleted_files", SURVIVAL, "is gone")
+    prepend("server.storage.needed_files:NeededFiles.find_lost", "return []"),
+    accident("deleted_files", SURVIVAL, "is gone"),
 )
 
 copied_directory_vouches_for_its_server = Bug(
@@ -101,17 +102,17 @@ corrupt_winner_keeps_its_tree = Bug(
 )
 
 snapshot_transfer_has_no_checksum = Bug(
-    prepend("storage.snapshot_format:with_checksum", "yield from chunks", "return"),
+    prepend("server.storage.snapshot_format:with_checksum", "yield from chunks", "return"),
     accident("damaged_transfer", SURVIVAL),
 )
 
 download_is_fuzzy = Bug(
-    prepend("storage.tree_copy:TreeCopy.apply", "return"), accident("upload", "the tree as of one transaction")
+    prepend("server.storage.tree_copy:TreeCopy.apply", "return"), accident("upload", "the tree as of one transaction")
 )
 
 upload_keeps_the_epoch = Bug(
     edit(
-        "peer.history_guard:HistoryGuard.restore",
+        "server.peer.history_guard:HistoryGuard.restore",
         "max(epochs.accepted, self._epochs.accepted)",
         "self._epochs.accepted",
     ),
@@ -119,15 +120,15 @@ upload_keeps_the_epoch = Bug(
 )
 
 lost_files_go_unnoticed = Bug(
-    prepend("storage.verdict:assess", "return"),
+    prepend("server.storage.verdict:assess", "return"),
     # With a recent snapshot, peer 2 would refuse a leader that is behind it.
     Simulator(*LOST, seeds=3, safety_s=16.0, faults=LOST_LOG, limits={"snap_count": 1000}),
 )
 
 verdict_overlooks_every_loss = Bug(
-    edit("storage.verdict:decide", "worst_loss(_recorded_loss(evidence), *assess(evidence))", "None"),
+    edit("server.storage.verdict:decide", "worst_loss(_recorded_loss(evidence), *assess(evidence))", "None"),
     edit(
-        "storage.verdict:decide",
+        "server.storage.verdict:decide",
         "_decide_on_failure(evidence, failure)",
         "msgspec.structs.replace(_decide_on_failure(evidence, failure), loss=None, damaged_up_to=None)",
     ),
@@ -148,7 +149,7 @@ incomplete_replica_reports_its_epoch = Bug(
 )
 
 replaced_machine_stays_without_a_vote = Bug(  # It has the leader's snapshot, but does not vote until its next start.
-    edit("storage.database:Database._install", "self._trusted = True"),
+    edit("server.storage.database:Database._install", "self._trusted = True"),
     Simulator(
         "a peer that has served votes with its history",
         safety_s=1.0,
@@ -163,13 +164,13 @@ term_ids_are_ignored = Bug(
 )
 
 diverged_tree_is_not_repaired = Bug(
-    prepend("peer.history_guard:HistoryGuard._needs_repair", "return False"),
+    prepend("server.peer.history_guard:HistoryGuard._needs_repair", "return False"),
     FailingTest(DIFFERS, run_rollback_phases, tree_digests=True),
     DirectedPlan(ROLLBACKS, DIFFERS, phases=["rollbacks"]),
 )
 
 digest_mismatch_is_ignored = Bug(
-    prepend("storage.applier:DigestCheck._diverge", "return"),
+    prepend("server.storage.applier:DigestCheck._diverge", "return"),
     ModelChecker("foreign-disk", "serves a tree that differs"),
 )
 

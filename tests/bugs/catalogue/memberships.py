@@ -34,7 +34,7 @@ activated_when_it_is_proposed = Bug(
 )
 
 proposed_membership_in_force_at_learners = Bug(
-    append("peer.membership.members:Members.propose", "await self.activate(config, self._my_id, None)"),
+    append("server.peer.membership.members:Members.propose", "await self.activate(config, self._my_id, None)"),
     Simulator(BOTH, marks=["slow"], **STORM),
     DirectedPlan(directed_plan(workloads=("storm",), joiners=2, safety_s=6.0, pause_s=0.3), BOTH, phases=["safety"]),
 )
@@ -42,17 +42,17 @@ proposed_membership_in_force_at_learners = Bug(
 leader_continues_without_a_vote = Bug(
     prepend("zab.reconfig:designated_leader", "return my_id"),
     prepend("zab.reconfig:outcome", "if designated is not None: return Outcome(ends_role=False)"),
-    edit("peer.leader.reconfig_driver:ReconfigDriver._activate", "or not keeps_address(my_id, old, new)"),
+    edit("server.peer.leader.reconfig_driver:ReconfigDriver._activate", "or not keeps_address(my_id, old, new)"),
     Simulator(DEMOTED, **STORM),
 )
 
 proposed_membership_forgotten_in_a_crash = Bug(
-    edit("storage.epochs:Membership.load", "membership.last_seen = proposed", "pass"),
+    edit("server.storage.epochs:Membership.load", "membership.last_seen = proposed", "pass"),
     Simulator(ON_DISK, kinds=("crash", "crash_at"), **STORM),
 )
 
 proposed_membership_only_in_memory = Bug(
-    edit("storage.epochs:Membership._set_last_seen", "config.version != self._next_on_disk", "False"),
+    edit("server.storage.epochs:Membership._set_last_seen", "config.version != self._next_on_disk", "False"),
     Simulator(ON_DISK, **STORM),
 )
 
@@ -76,12 +76,14 @@ votes_of_removed_members_count = Bug(
 )
 
 follower_does_not_note_a_proposed_membership = Bug(
-    edit("peer.learner.following:Following._reconfigure", "await members.propose(config)", "pass"),
+    edit("server.peer.learner.following:Following._reconfigure", "await members.propose(config)", "pass"),
     Simulator("a proposed membership first, then its ACK", **STORM),
 )
 
 reconfiguration_ends_the_role_of_every_learner = Bug(
-    edit("peer.membership.members:Members.activate", "means.ends_role", "means.ends_role or leader != self._my_id"),
+    edit(
+        "server.peer.membership.members:Members.activate", "means.ends_role", "means.ends_role or leader != self._my_id"
+    ),
     DirectedPlan(
         SAVED_PLANS["a_joiner_that_follows_is_added_as_an_observer"],
         "a change of members ends only the roles that it changes",

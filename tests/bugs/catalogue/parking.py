@@ -8,7 +8,7 @@ from tests.bugs.planting import Bug, edit, prepend
 from tests.simulator.leader_changes import LIMITS, SETTINGS, abandon, fault, interrupt
 from trioquorum.simulator.faults.connections import Move, Progress
 
-ON_APPLIED = "pipeline.parked_service:ParkedService.on_applied"
+ON_APPLIED = "server.pipeline.parked_service:ParkedService.on_applied"
 IS_REACHED = "zab.parking:Barrier.is_reached"
 
 LATE_WRITE = "a read shows its session's earlier writes"
@@ -22,12 +22,12 @@ def one_run(rule, *faults, workloads=(), **settings):
 
 
 leader_reports_no_moves = Bug(
-    prepend("peer.learner_master.reconnects:ReconnectReporter.report_move", "return"),
+    prepend("server.peer.learner_master.reconnects:ReconnectReporter.report_move", "return"),
     one_run(LATE_WRITE, abandon(Move.REPORTED)),
 )
 
 connection_of_a_moved_session_is_parked = Bug(
-    prepend("pipeline.parked_service:find_obstacle", "client.other_moves = 0"),
+    prepend("server.pipeline.parked_service:find_obstacle", "client.other_moves = 0"),
     one_run(LATE_WRITE, abandon(Move.REPORTED)),
 )
 
@@ -53,7 +53,7 @@ write_applied_while_parked_is_reported_as_failed = Bug(
 )
 
 parked_connection_loses_its_watches = Bug(
-    prepend("pipeline.parked_service:adopt", "service.tree.watches.remove_watcher(client)"),
+    prepend("server.pipeline.parked_service:adopt", "service.tree.watches.remove_watcher(client)"),
     one_run("a watch event precedes the reply", interrupt(Progress.COMMITTED)),
 )
 
@@ -62,17 +62,17 @@ server_that_missed_a_move_resumes = Bug(
 )
 
 first_parked_event_is_sent_twice = Bug(
-    prepend("pipeline.parked_service:resume", "if client.outbox: client.send(client.outbox[0])"),
+    prepend("server.pipeline.parked_service:resume", "if client.outbox: client.send(client.outbox[0])"),
     one_run("only requested events are delivered, and only once", interrupt(Progress.COMMITTED)),
 )
 
 writes_are_resubmitted_in_reverse = Bug(
-    edit("pipeline.parked_service:resume", "list(client.waiting)", "list(client.waiting)[::-1]"),
+    edit("server.pipeline.parked_service:resume", "list(client.waiting)", "list(client.waiting)[::-1]"),
     one_run("a session's writes commit in request order", interrupt(Progress.FORWARDED)),
 )
 
 connections_stay_parked_during_a_snap = Bug(
-    prepend("peer.clients.parked:ParkedClients.close", "if reason is Reason.TREE_REPLACED: return"),
+    prepend("server.peer.clients.parked:ParkedClients.close", "if reason is Reason.TREE_REPLACED: return"),
     one_run("closed before a TRUNC or SNAP", interrupt(Progress.COMMITTED), force_snapshot_sync=True),
 )
 

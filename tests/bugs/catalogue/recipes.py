@@ -147,7 +147,9 @@ release_ignores_threads = Bug(
     OWNERSHIP_MODEL,
 )
 
-pool_jobs_inherit_locks = Bug(prepend("runtime.parties:Party.is_earlier_job", "return False"), OWNERSHIP_MODEL)
+pool_jobs_inherit_locks = Bug(
+    prepend("system.introspection.parties:Party.is_earlier_job", "return False"), OWNERSHIP_MODEL
+)
 
 lapsed_lease_counts_as_a_deletion = Bug(
     edit("client.leases.lease:Lease.lose_holds", "hold.lose(reason)", "hold.lose(reason, is_gone=True)"),

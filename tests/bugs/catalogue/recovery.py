@@ -17,11 +17,11 @@ from tests.protocol.recovery.disks import disk_states
 from trioquorum.testing.seeded import run
 
 AGREEMENT = "zab.handshake:EpochAgreement"
-COMPLETENESS = "storage.completeness:Completeness"
-DATABASE = "storage.database:Database"
-DISCOVERY = "peer.leader.discovery:LeaderDiscovery"
-GUARD = "peer.history_guard:HistoryGuard"
-SCHEDULER = "peer.upkeep.snapshot_scheduler"
+COMPLETENESS = "server.storage.completeness:Completeness"
+DATABASE = "server.storage.database:Database"
+DISCOVERY = "server.peer.leader.discovery:LeaderDiscovery"
+GUARD = "server.peer.history_guard:HistoryGuard"
+SCHEDULER = "server.peer.upkeep.snapshot_scheduler"
 STANDING = "zab.standing:Standing"
 
 SKIP = "return await trio.lowlevel.checkpoint()"
@@ -63,7 +63,7 @@ def all_three(failure, state, *commands):
 
 def ignore_loss(kind):
     losses = f"(loss for loss in assess(evidence) if loss.kind is not LossKind.{kind})"
-    return edit("storage.verdict:decide", "assess(evidence)", losses)
+    return edit("server.storage.verdict:decide", "assess(evidence)", losses)
 
 
 # Completeness
@@ -80,7 +80,7 @@ epoch_files_without_data_go_unnoticed = Bug(
 
 torn_snapshot_goes_unnoticed = Bug(  # The missing log is noticed too, unless an operator has copied the files in.
     ignore_loss("TORN_SNAPSHOT"),
-    prepend("storage.provenance:were_copied_in", "return True"),
+    prepend("server.storage.provenance:were_copied_in", "return True"),
     all_three("half of a multi", "torn snapshot", "trioquorum recover DATA_DIR"),
 )
 
@@ -122,7 +122,7 @@ incomplete_replica_serves_reads = Bug(
 )
 
 loading_server_does_not_announce_its_data = Bug(
-    prepend("peer.loading:announce_loading", SKIP), case("database.untouched", matrix.play, *LOADING)
+    prepend("server.peer.loading:announce_loading", SKIP), case("database.untouched", matrix.play, *LOADING)
 )
 
 announcement_of_a_loading_server_is_ignored = Bug(
@@ -161,7 +161,7 @@ snapshot_does_not_wait_for_the_log = Bug(
 )
 
 truncation_loads_a_fuzzy_snapshot = Bug(
-    edit("storage.snapshot_files:load_newest", "parser.end_zxid <= zxid_max", "True"),
+    edit("server.storage.snapshot_files:load_newest", "parser.end_zxid <= zxid_max", "True"),
     case("half of a truncated multi", snapshots.test_truncation_skips_a_snapshot_that_has_later_transactions),
 )
 
@@ -192,12 +192,12 @@ stopping_server_forgets_its_last_commit = Bug(
 )
 
 discarded_transactions_are_not_quarantined = Bug(
-    prepend("storage.quarantine:quarantine", "return"),
+    prepend("server.storage.quarantine:quarantine", "return"),
     case("DataQuarantined", rollbacks.test_discarded_transactions_are_quarantined, False),
 )
 
 quarantine_is_not_pruned = Bug(
-    prepend("storage.quarantine:_prune", "return"), case('"notes"', rollbacks.test_quarantine_is_bounded)
+    prepend("server.storage.quarantine:_prune", "return"), case('"notes"', rollbacks.test_quarantine_is_bounded)
 )
 
 # Sessions
@@ -218,12 +218,12 @@ restore_into_a_running_ensemble_leaves_no_gap = Bug(
 )
 
 standalone_server_forgets_a_client_that_was_ahead = Bug(
-    edit("pipeline.service:Service._admit", "self._ahead_zxids[session] = seen", "pass"),
+    edit("server.pipeline.service:Service._admit", "self._ahead_zxids[session] = seen", "pass"),
     case(EXPIRED, run, 0, rollbacks._roll_back, rollbacks.by_copying_the_directory, 1, 0),
 )
 
 client_that_is_ahead_is_not_logged = Bug(
-    edit("pipeline.service:Service._admit", "if not lags and", "if False and"),
+    edit("server.pipeline.service:Service._admit", "if not lags and", "if False and"),
     case("events_of(ensemble, ClientAhead)", rollbacks.test_client_ahead_of_an_emptied_server_is_logged),
 )
 
@@ -239,7 +239,7 @@ refusals_share_one_rate_limit = Bug(
 )
 
 missing_former_voters_are_not_reported = Bug(
-    prepend("peer.membership.members:Members.report_missing_former_voters", SKIP),
+    prepend("server.peer.membership.members:Members.report_missing_former_voters", SKIP),
     case("FormerVotersMissing", rollbacks.test_new_server_ids_wait_for_the_old_list_and_say_so),
 )
 

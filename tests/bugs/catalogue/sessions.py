@@ -2,12 +2,12 @@
 
 from tests.bugs.checkers import DirectedPlan, FailingTest, ModelChecker, Simulator
 from tests.bugs.planting import Bug, append, edit, prepend
-from tests.peer import test_linearizable_sync as confirmation
+from tests.server.peer import test_linearizable_sync as confirmation
 from tests.simulator.directed_plans import directed_plan
 from tests.simulator.leader_changes import fault
 from tests.simulator.silent_sessions import add_silent_workload
 
-SERVICE = "pipeline.leader:LeaderService"
+SERVICE = "server.pipeline.leader:LeaderService"
 TRACKER = "tree.sessions:SessionTracker"
 
 ENDS_ONCE = "a session ends once"

@@ -4,9 +4,9 @@ from tests.bugs.checkers import FailingTest, Simulator
 from tests.bugs.planting import Bug, append, edit, prepend
 from tests.protocol.stress.episodes import FIXED_SEEDS, run_seed
 
-DATABASE = "storage.database:Database"
+DATABASE = "server.storage.database:Database"
 LEARNER = "zab.learner:Learner"
-SEND_HISTORY = "peer.learner_master.handler:LearnerHandler.send_history"
+SEND_HISTORY = "server.peer.learner_master.handler:LearnerHandler.send_history"
 
 HISTORY = "history and currentEpoch first, then the ACK of NEWLEADER"
 NEXT = "a learner is sent the next proposal"
@@ -68,12 +68,12 @@ commit_before_uptodate_lost = Bug(  # trap 24, ZOOKEEPER-4394
 
 part_of_a_snapshot_taken_over = Bug(  # trap 18, ZOOKEEPER-3642
     edit(
-        "peer.learner.following:SnapshotFrames.__anext__",
+        "server.peer.learner.following:SnapshotFrames.__anext__",
         "chunk = await self._link.receive()",
         "try: chunk = await self._link.receive()",
         "except LinkClosed: chunk = b''",
     ),
-    prepend("storage.snapshot_format:SnapshotParser.finish", "return"),
+    prepend("server.storage.snapshot_format:SnapshotParser.finish", "return"),
     Simulator(
         *DIVERGED,
         "all peers hold the same tree",
@@ -120,6 +120,6 @@ diff_from_before_the_base = Bug(
 )
 
 second_connection_asks_for_no_snapshot = Bug(
-    edit("peer.quorum_peer:QuorumPeer._follow", "wants_snapshot=True", "wants_snapshot=False"),
+    edit("server.peer.quorum_peer:QuorumPeer._follow", "wants_snapshot=True", "wants_snapshot=False"),
     FailingTest("timed out after 150 s", run_stress),
 )

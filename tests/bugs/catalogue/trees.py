@@ -51,7 +51,7 @@ expected_version_ignored = Bug(prepend("tree.prep:next_version", "expected = -1"
 
 one_replica_writes_something_else = Bug(  # quorum-protocol §26
     prepend(
-        "pipeline.service:Service.apply",
+        "server.pipeline.service:Service.apply",
         "if type(self).__name__ == 'LearnerService' and txn.header.type == Op.SET_DATA:",
         "    if txn.record.version % 5 == 4: txn.record.data = (txn.record.data or b'') + b'!'",
     ),
@@ -65,7 +65,7 @@ replayed_delete_leaves_the_parent_as_it_was = Bug(
 )
 
 containers_stay = Bug(  # client-protocol §14
-    prepend("pipeline.leader:LeaderService.is_sweepable", "return False"),
+    prepend("server.pipeline.leader:LeaderService.is_sweepable", "return False"),
     Simulator(
         "empty containers and expired TTL nodes are deleted",
         workloads=("mixed",),

@@ -14,7 +14,7 @@ from tests.client.programs import STEP_S, TIMEOUT_S, Clock, Loop, OrderedTask, c
 from trioquorum.client import SessionExpiredError
 from trioquorum.client.asyncio_support.scopes import OneShotScope
 from trioquorum.client.recipes.places import while_held
-from trioquorum.runtime import wait_for
+from trioquorum.system.introspection import wait_for
 
 pytestmark = [
     pytest.mark.skipif(sys.version_info >= (3, 12), reason="not applicable: only Python 3.11 drops the cancellation"),

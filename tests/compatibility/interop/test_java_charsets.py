@@ -7,8 +7,8 @@ from kazoo.client import KazooClient
 from tests.kit.command_line import run as run_command
 from tests.kit.launcher import WITHIN_S, Zookeeper, free_ports, java_missing
 from tests.protocol.recovery.disks import directory_with, files_in, unchecked_ensemble, without
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 
 pytestmark = [

@@ -25,12 +25,12 @@ from tests.kit.launcher import WITHIN_S, Kind, Zookeeper, free_ports, java_missi
 from tests.kit.load import Load
 from tests.kit.processes import Ensemble
 from tests.kit.samples import sample
-from tests.storage.kit import seen_tree
+from tests.server.storage.kit import seen_tree
 from trioquorum.client import connect_tcp
 from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.errors import StorageError
-from trioquorum.past.replay import Change, Files, Replay, Subtree
-from trioquorum.storage.log_format import HEADER, parse_records
+from trioquorum.server.past.replay import Change, Files, Replay, Subtree
+from trioquorum.server.storage.log_format import HEADER, parse_records
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG as CONFIG_NODE

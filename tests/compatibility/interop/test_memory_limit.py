@@ -30,7 +30,7 @@ from tests.kit.raw_clients import (
     text,
 )
 from trioquorum.errors import Code
-from trioquorum.portable.memory import private_bytes
+from trioquorum.system.platforms.memory import private_bytes
 from trioquorum.wire.client import MULTI_END
 from trioquorum.wire.records import MultiHeader, Op
 

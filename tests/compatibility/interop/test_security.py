@@ -25,7 +25,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.security import AuthSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
-from trioquorum.pipeline.kerberos import REPLAY_CACHE, acceptor
+from trioquorum.server.pipeline.kerberos import REPLAY_CACHE, acceptor
 from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.sasl import SaslFailed

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from trioquorum.admin.metrics_text import of_this_process
 from trioquorum.client.blocking import Client
-from trioquorum.portable import processes, sockets
-from trioquorum.portable.files import flush_data, flush_file
-from trioquorum.portable.sockets import new_wakeup
-from trioquorum.server.addresses import bind_socket
+from trioquorum.server.admin.metrics_text import of_this_process
+from trioquorum.server.client_port.addresses import bind_socket
+from trioquorum.system.platforms import processes, sockets
+from trioquorum.system.platforms.files import flush_data, flush_file
+from trioquorum.system.platforms.sockets import new_wakeup
 from trioquorum.testing import ZooKeeper
 from trioquorum.tools.backup import archive
 from trioquorum.transport import Address

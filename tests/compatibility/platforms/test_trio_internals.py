@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from trioquorum.events import Established
-from trioquorum.polling import backends
-from trioquorum.process import readiness
+from trioquorum.server.process import readiness
+from trioquorum.system.polling import backends
 from trioquorum.testing.seeded import check_trio
 
 

@@ -3,7 +3,8 @@
 ``recorded/<scenario>.jsonl.gz`` has the server's settings, then the events of all connections in order: frames and
 four-letter commands in hex, connects, closes, and server stops and starts.
 
-Malformed conversations are in ``tests/robustness/hostile``, and exact four-letter command output in ``tests/server``.
+Malformed conversations are in ``tests/robustness/hostile``, and exact four-letter command output in
+``tests/server/client_port``.
 """
 
 from pathlib import Path

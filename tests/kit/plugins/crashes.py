@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.plugins.retry import CRASH
-from trioquorum.process.lifecycle import Exit
+from trioquorum.server.process.lifecycle import Exit
 
 _CRASH_CODES = {Exit.UNEXPECTED, -signal.SIGSEGV, -signal.SIGABRT, -signal.SIGBUS, -signal.SIGILL, -signal.SIGFPE}
 _FORCED_EXIT = "; exiting "

@@ -27,12 +27,13 @@ from tests.kit.launcher import REPOSITORY, checkout_variables
 COLD = (
     # These test the start itself, so they also find an import that works only in a certain order.
     "tests/cli/test_serve.py",
-    "tests/process/",
+    "tests/project/deployment/",
+    "tests/server/process/",
     # These measure the memory of a server.
     "tests/ageing/",
     "tests/compatibility/interop/test_fifty_megabytes.py",
     "tests/compatibility/interop/test_memory_limit.py",
-    "tests/peer/upkeep/test_memory_monitor.py",
+    "tests/server/peer/upkeep/test_memory_monitor.py",
     "tests/project/bench/",
     "tests/robustness/",
 )

@@ -23,7 +23,16 @@ import msgspec
 import typer
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-FOLDERS: Final = ("zab", "peer", "pipeline", "storage", "tree", "server", "client")
+FOLDERS: Final = (
+    "zab",
+    "tree",
+    "client",
+    "server/peer",
+    "server/pipeline",
+    "server/storage",
+    "server/client_port",
+    "server/tls",
+)
 FILES_SHOWN: Final = 6
 """The number of files shown for each directory in the short list."""
 
@@ -89,7 +98,7 @@ class _Loader(SourceFileLoader):
 
 class _Finder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not any(f"{name}.".startswith(f"trioquorum.{folder}.") for folder in FOLDERS):
+        if not any(f"{name}.".startswith(f"trioquorum.{folder.replace('/', '.')}.") for folder in FOLDERS):
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is not None and spec.origin is not None:

@@ -18,8 +18,9 @@ COLLAPSED = " …"
 
 
 def test_every_package_has_one_row():
-    listed = re.findall(r"^\| `(\w+)/` \|", PAGE, re.MULTILINE)
-    assert sorted(listed) == sorted(file.parent.name for file in PACKAGE.glob("*/__init__.py"))
+    listed = re.findall(r"^\| `([\w/]+)/` \|", PAGE, re.MULTILINE)
+    found = [file for top in ("", "server", "system") for file in (PACKAGE / top).glob("*/__init__.py")]
+    assert sorted(listed) == sorted(file.parent.relative_to(PACKAGE).as_posix() for file in found)
 
 
 def class_rows():

@@ -10,7 +10,7 @@ import pytest
 from ops.ci import page_warnings
 from ops.docgen import log_events
 from trioquorum.events import SessionExpired
-from trioquorum.process import log
+from trioquorum.server.process import log
 
 ROOT = Path(__file__).parents[3]
 

@@ -38,7 +38,10 @@ NOT_RUN = {
     ("ops/docs/production.md", "pip install"): "compiles for minutes; the test links its own environment instead",
     ("ops/docs/restart.md", "pip install"): "the same",
     ("ops/docs/admin-port.md", "proxy_pass"): "tests/browser/test_behind_proxy.py runs it",
-    ("ops/docs/admin-port.md", "--cacert ca.pem"): "templates with placeholders; tests/admin covers their routes",
+    (
+        "ops/docs/admin-port.md",
+        "--cacert ca.pem",
+    ): "templates with placeholders; tests/server/admin covers their routes",
     ("ops/docs/passwords.md", "kerberos_keytab"): "test_kerberos.py runs it",
     ("ops/docs/passwords.md", "create /billing"): "the same",
     ("ops/docs/passwords.md", "DigestLoginModule"): "ops/nightly setups passes it to the newest Java client",
@@ -52,7 +55,7 @@ NOT_RUN = {
     ("ops/docs/kubernetes.md", "helm "): "needs Kubernetes; ops/nightly containers runs it",
     ("ops/docs/kubernetes.md", "kubectl "): "the same",
     ("ops/docs/kubernetes.md", "rclone"): "the same",
-    ("ops/docs/kubernetes.md", "# kerberos.yaml"): "tests/process/test_chart.py runs it",
+    ("ops/docs/kubernetes.md", "# kerberos.yaml"): "tests/project/deployment/test_chart.py runs it",
     (
         "ops/docs/migrate.md",
         "takeover /etc/zookeeper/zoo.cfg\n",

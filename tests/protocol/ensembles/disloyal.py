@@ -7,8 +7,8 @@ import trio
 
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.peer.election.driver import ElectionDriver
-from trioquorum.peer.election.mesh import ElectionMesh
+from trioquorum.server.peer.election.driver import ElectionDriver
+from trioquorum.server.peer.election.mesh import ElectionMesh
 from trioquorum.testing import MemoryEnsemble, MemoryPeer
 from trioquorum.transport import Transports
 from trioquorum.zab.election import Election

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from trioquorum.config import Settings
 from trioquorum.limits import Limits
-from trioquorum.storage.memory_disk import FREE_BYTES
+from trioquorum.server.storage.memory_disk import FREE_BYTES
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork

@@ -21,8 +21,8 @@ from trioquorum.events import (
     VotersWithoutData,
 )
 from trioquorum.limits import Limits
-from trioquorum.peer.role_failures import RoleFailureReporter, advise_on_blocked_port
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.role_failures import RoleFailureReporter, advise_on_blocked_port
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import QUORUM_PORT
 from trioquorum.transport import Address

@@ -16,8 +16,8 @@ from trioquorum.config.server import MembershipSource
 from trioquorum.errors import ConnectFailed
 from trioquorum.events import Established, FoundingWaitLimited, VotersWithoutData
 from trioquorum.invariants import InvariantViolation
-from trioquorum.storage.epochs import CURRENT
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.epochs import CURRENT
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

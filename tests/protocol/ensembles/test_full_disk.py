@@ -24,7 +24,7 @@ from trioquorum.events import (
     VotersLackRoom,
 )
 from trioquorum.limits import Limits
-from trioquorum.storage.retention import compact
+from trioquorum.server.storage.retention import compact
 from trioquorum.testing import MemoryEnsemble
 
 

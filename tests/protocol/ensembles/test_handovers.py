@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 import trio
 
-from tests.peer.leadership import leaderships
+from tests.server.peer.leadership import leaderships
 from trioquorum.errors import NotHandedOver, TrioquorumError
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.seeded import run

@@ -11,7 +11,7 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.errors import RequestFailed
 from trioquorum.events import VotersWithoutData
 from trioquorum.invariants import InvariantViolation
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

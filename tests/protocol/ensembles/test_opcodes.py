@@ -5,7 +5,7 @@ import pytest
 from trio.testing import MockClock
 
 from trioquorum.errors import Code
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.testing import dial_over, open_ensemble
 from trioquorum.transport import Address
 from trioquorum.wire.client import REQUEST_HEADER, frame

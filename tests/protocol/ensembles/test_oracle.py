@@ -12,7 +12,7 @@ from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import Elected, SyncReceived
-from trioquorum.peer.election.oracle import ORACLE_TIMEOUT_S, Oracle, OracleQuery, file_oracle
+from trioquorum.server.peer.election.oracle import ORACLE_TIMEOUT_S, Oracle, OracleQuery, file_oracle
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 

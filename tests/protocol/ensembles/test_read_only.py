@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from tests.kit.frame_client import Raw
 from tests.kit.raw_clients import request, text
-from tests.pipeline.large_requests import MANY, set_watches
+from tests.server.pipeline.large_requests import MANY, set_watches
 from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.client import State, WatchEvent
 from trioquorum.config import Settings

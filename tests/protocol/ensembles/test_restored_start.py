@@ -3,12 +3,12 @@
 import pytest
 import trio
 
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.provenance import ORIGIN_FILE, RESTORED_CLUSTER_IDS, encode_origin
+from trioquorum.server.storage.snapshot_files import SNAPSHOT, file_name
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.simulator.rollbacks import NoSafetyChecks
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import ORIGIN_FILE, RESTORED_CLUSTER_IDS, encode_origin
-from trioquorum.storage.snapshot_files import SNAPSHOT, file_name
-from trioquorum.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import open_ensemble
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.restores import choose_epochs

@@ -11,9 +11,9 @@ from tests.simulator.kit import Writers, assert_all_equal, events_of
 from trioquorum.config import ServerConfig
 from trioquorum.events import Established
 from trioquorum.limits import Limits
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.transport import Address
 from trioquorum.tree.data_tree import DataTree

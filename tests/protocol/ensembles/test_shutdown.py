@@ -19,10 +19,10 @@ from trioquorum.config import PeerSpec, ServerConfig, standalone
 from trioquorum.errors import RequestFailed
 from trioquorum.events import Committed, Established, Event, Events, PeerStopped, PhaseChanged, Proposed, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.peer.run import DATA_FOLDER, serve
+from trioquorum.server.peer.run import DATA_FOLDER, serve
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.disk import RealDisk
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.database import Database
-from trioquorum.storage.disk import RealDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.transport import Address
 from trioquorum_transports.memory import MemoryNetwork

@@ -19,7 +19,7 @@ from trioquorum.client.transaction import OPEN_ACL
 from trioquorum.config import ServerConfig, Settings
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.events import NodesSwept
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.transport import Address
 from trioquorum.wire.records import (

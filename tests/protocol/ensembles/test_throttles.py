@@ -7,7 +7,7 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import Settings
 from trioquorum.events import Event, LearnerLeft, LearnerSynced, LearnerSyncing, SyncReceived
 from trioquorum.invariants import InvariantViolation
-from trioquorum.peer.learner_master.handler import LearnerHandler
+from trioquorum.server.peer.learner_master.handler import LearnerHandler
 from trioquorum.simulator.checkers.sessions import check_no_leaks
 from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork

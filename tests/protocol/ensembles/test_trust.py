@@ -10,9 +10,9 @@ from tests.simulator.kit import assert_all_equal, events_of
 from trioquorum.config import ServerConfig, Settings
 from trioquorum.errors import DiskFailed, StorageError
 from trioquorum.events import DataUntrusted, Elected, Established, SyncReceived
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import INITIALIZE_MARKER
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.provenance import INITIALIZE_MARKER
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.testing.peer import Life
 from trioquorum.transport import Address

@@ -5,8 +5,8 @@ That evidence has only the sign that the fault is named after, so no other sign 
 """
 
 from trioquorum.errors import CorruptLog
-from trioquorum.storage.advice import Diagnosis
-from trioquorum.storage.evidence import Evidence, Failure, MarkerFacts, OriginFacts, SnapshotFacts, Trust
+from trioquorum.server.storage.advice import Diagnosis
+from trioquorum.server.storage.evidence import Evidence, Failure, MarkerFacts, OriginFacts, SnapshotFacts, Trust
 from trioquorum.zab.losses import Loss, LossKind
 
 

@@ -26,7 +26,7 @@ from tests.protocol.explorer.search import Model, require
 from tests.zab.kit import show
 from trioquorum.errors import PeerProtocolError
 from trioquorum.events import Events
-from trioquorum.storage.applier import DigestCheck
+from trioquorum.server.storage.applier import DigestCheck
 from trioquorum.tree.digest import VERSION
 from trioquorum.wire.txn import TxnDigest
 from trioquorum.wire.zxid import epoch_start_zxid

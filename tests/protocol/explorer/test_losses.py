@@ -5,7 +5,7 @@ import pytest
 from tests.protocol.explorer import replica
 from tests.protocol.explorer.kit import needs_copyable_machines
 from tests.protocol.explorer.losses import FAULTS
-from trioquorum.storage.verdict import decide
+from trioquorum.server.storage.verdict import decide
 from trioquorum.zab.losses import LossKind
 
 pytestmark = needs_copyable_machines

@@ -16,7 +16,7 @@ from trioquorum.config import PeerSpec, quorum_config
 from trioquorum.config.server import MembershipSource
 from trioquorum.errors import ConfigError, first_cause
 from trioquorum.events import Established, MembershipChanged
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, node_name
 from trioquorum.testing.peer import MemoryPeer

@@ -4,10 +4,10 @@ from contextlib import asynccontextmanager
 from trioquorum.client import Client
 from trioquorum.config import Settings
 from trioquorum.errors import Code, RequestFailed
+from trioquorum.server.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.log_format import encode_records, header
+from trioquorum.server.storage.snapshot_files import LOG, file_name
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
-from trioquorum.storage.log_format import encode_records, header
-from trioquorum.storage.snapshot_files import LOG, file_name
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.tree.acl import digest_id
 from trioquorum.tree.paths import CONFIG

@@ -15,8 +15,8 @@ from tests.protocol.reconfig.fleet import WALL_OFFSET_MS, open_fleet
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
 from trioquorum.config import quorum_config
 from trioquorum.errors import Code, RequestFailed, first_cause
-from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import restoring

@@ -10,7 +10,7 @@ from tests.protocol.reconfig.kit import SETTINGS, operator
 from trioquorum.config import quorum_config
 from trioquorum.config.server import MembershipSource
 from trioquorum.errors import ConfigError, first_cause
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT
 from trioquorum.transport import Address

@@ -19,7 +19,7 @@ from trioquorum.events import (
     StateChanged,
     SyncReceived,
 )
-from trioquorum.storage.epochs import NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.epochs import NEXT_MEMBERSHIP_FILE
 from trioquorum.testing import MemoryEnsemble, open_ensemble, server_line
 from trioquorum.testing.network import CLIENT_PORT
 from trioquorum.transport import Address

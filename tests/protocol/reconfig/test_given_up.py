@@ -12,9 +12,9 @@ from tests.protocol.recovery.disks import files_of, recovered, restored, resynce
 from trioquorum.config.server import MembershipSource
 from trioquorum.config.zookeeper.servers import next_dynamic_file
 from trioquorum.events import LinkRefused, MembershipKept, MembershipProposed
-from trioquorum.storage.epochs import MEMBERSHIP_FILE
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT
+from trioquorum.server.storage.epochs import MEMBERSHIP_FILE
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT
 
 
 async def found_reconfigured(fleet):

@@ -6,7 +6,7 @@ import trio
 from tests.protocol.reconfig.fleet import open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
 from trioquorum.events import StateChanged
-from trioquorum.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
+from trioquorum.server.storage.epochs import MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 
 
 async def start_with_joiner(fleet, voters):

@@ -10,7 +10,7 @@ from tests.protocol.reconfig.fleet import WALL_OFFSET_MS, open_fleet
 from tests.protocol.reconfig.random_operator import server_lines
 from tests.protocol.recovery.disks import files_of, recovered, restored, resynced
 from trioquorum.events import LinkRefused, VotersWithoutData
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.tools.backup import restoring
 

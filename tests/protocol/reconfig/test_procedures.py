@@ -8,8 +8,8 @@ import trio
 from tests.kit.samples import sample
 from tests.protocol.reconfig.sites import INITIAL, open_site
 from tests.protocol.recovery.disks import files_of, restored, without
-from trioquorum.peer.election.link_monitor import PROBE_INTERVAL_TICKS
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.election.link_monitor import PROBE_INTERVAL_TICKS
+from trioquorum.server.storage.memory_disk import MemoryDisk
 
 THREE, FIVE = (1, 2, 3), (1, 2, 3, 4, 5)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trioquorum.peer import history_guard
+from trioquorum.server.peer import history_guard
 from trioquorum.zab import retry_policy
 
 

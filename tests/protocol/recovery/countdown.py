@@ -1,6 +1,6 @@
 """Interrupts a server at a chosen step, such as its nth disk operation."""
 
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 
 
 class Countdown:

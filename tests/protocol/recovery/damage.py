@@ -4,10 +4,10 @@ from functools import cache
 from itertools import accumulate
 
 from tests.protocol.recovery.disks import files_of, unchecked_ensemble
-from tests.storage.kit import PLAIN, image
+from tests.server.storage.kit import PLAIN, image
 from trioquorum.errors import StorageError, first_cause
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, parse_records
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES, parse_records
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 
 

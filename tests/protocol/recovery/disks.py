@@ -11,11 +11,11 @@ import msgspec
 import trio
 
 from trioquorum.limits import Limits
-from trioquorum.offline.logs import truncate
-from trioquorum.storage.disk import LOCK_FILE
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.set_aside import set_aside
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.disk import LOCK_FILE
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.offline.logs import truncate
+from trioquorum.server.storage.set_aside import set_aside
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import importing, restoring

@@ -4,7 +4,7 @@ import msgspec
 
 from tests.protocol.recovery.damage import record_offsets, zeroed
 from tests.protocol.recovery.disks import disk_states, own_disk, unchecked_ensemble, without
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 
 NOW_MS = 1_800_000_000_000

@@ -6,8 +6,8 @@ import trio
 
 from tests.protocol.recovery.disks import PAIR, WRITES, disk_states, files_of, own_disk, recovered, resynced
 from trioquorum.events import BestReplicaIncomplete, DataUntrusted, HistoryKept, Refusal, RepairBlocked
-from trioquorum.storage.advice import Remedy
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.advice import Remedy
+from trioquorum.server.storage.memory_disk import MemoryDisk
 
 UNKNOWABLE = ({"empty"}, {"restored"}, {"another ensemble"}, {"standalone"}, {"standalone", "empty"}, {"behind"})
 """Quorums that cannot know of newer data on a server that is down, as ops/docs/guarantees.md lists them."""

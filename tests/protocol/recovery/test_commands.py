@@ -22,10 +22,10 @@ from tests.protocol.recovery.disks import (
 from tests.simulator.kit import events_of
 from trioquorum.errors import StorageError
 from trioquorum.events import HistoryKept
-from trioquorum.offline.logs import purge, truncate
-from trioquorum.process.clocks import wall_clock_ms
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.offline.logs import purge, truncate
+from trioquorum.server.storage.snapshot_files import SNAPSHOT, sorted_by_zxid
+from trioquorum.system.clocks import wall_clock_ms
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import archive, restoring
 from trioquorum.tools.backup.create import back_up_directory

@@ -10,7 +10,7 @@ from tests.kit.samples import sample
 from tests.protocol.recovery.damage import record_offsets, refusal_of, serve_alone, standalone_files, zeroed
 from tests.protocol.recovery.disks import WRITES, Disk, disk_states, recovered, unchecked_ensemble, without
 from tests.protocol.recovery.simulated_operator import Operator
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 
 

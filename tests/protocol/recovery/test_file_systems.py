@@ -15,9 +15,9 @@ from trioquorum.config import ServerConfig, Settings
 from trioquorum.config.peers_toml import parse_tables
 from trioquorum.errors import DiskFailed
 from trioquorum.events import Events, FileSystemLimited
-from trioquorum.peer.environment import disk_reserve
-from trioquorum.storage import async_log_file, disk
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.peer.environment import disk_reserve
+from trioquorum.server.storage import async_log_file, disk
+from trioquorum.server.storage.disk import RealDisk
 
 pytestmark = pytest.mark.realtime
 

@@ -15,15 +15,15 @@ from tests.protocol.recovery.disks import (
     without_newest,
 )
 from tests.protocol.recovery.kit import NOW_MS, origin, play
+from tests.server.storage.kit import E1, directory, load
 from tests.simulator.kit import events_of
-from tests.storage.kit import E1, directory, load
 from trioquorum.errors import CorruptSnapshot, StorageError
 from trioquorum.events import DamageRepaired, HistoryKept
-from trioquorum.offline.logs import truncate
-from trioquorum.storage.completeness import encode_complete
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.set_aside import set_aside
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.completeness import encode_complete
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.offline.logs import truncate
+from trioquorum.server.storage.set_aside import set_aside
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import restoring

@@ -13,9 +13,9 @@ from tests.protocol.recovery.countdown import Countdown, CountingDisk
 from tests.protocol.recovery.disks import WRITES, directory_with, disk_states, unchecked_ensemble, without
 from trioquorum.config import Settings
 from trioquorum.errors import TrioquorumError
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.set_aside import finish_set_aside
-from trioquorum.storage.snapshot_format import body_chunks
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.set_aside import finish_set_aside
+from trioquorum.server.storage.snapshot_format import body_chunks
 from trioquorum.testing.network import QUORUM_PORT
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import importing, restoring

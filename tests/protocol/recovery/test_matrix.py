@@ -13,8 +13,8 @@ import trio
 from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, disk_states, files_of, resynced, unchecked_ensemble
 from tests.protocol.recovery.simulated_operator import Operator
-from trioquorum.peer.election import mesh
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.election import mesh
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 from trioquorum.wire.election import encode_notification
 

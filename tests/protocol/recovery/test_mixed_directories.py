@@ -11,13 +11,13 @@ from tests.kit.samples import sample
 from tests.protocol.recovery.damage import refusal_of, serve_alone
 from tests.protocol.recovery.disks import directory_with, files_in, files_of, own_disk, unchecked_ensemble, without
 from tests.protocol.recovery.kit import play
+from tests.server.storage.kit import load
 from tests.simulator.kit import events_of
-from tests.storage.kit import load
 from trioquorum.config import Settings
 from trioquorum.errors import StorageError
 from trioquorum.events import DataUntrusted, HistoryKept, RepairBlocked
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import restoring
 

@@ -16,9 +16,9 @@ from tests.kit.command_line import run
 from tests.kit.samples import sample
 from tests.protocol.recovery.disks import WRITES, disk_states
 from tests.tools.backup.directories import listing
-from trioquorum.storage.layout import Layout, record_layout
-from trioquorum.storage.log_format import HEADER, parse_records
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.layout import Layout, record_layout
+from trioquorum.server.storage.log_format import HEADER, parse_records
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.tools.backup.directory import load_directory
 
 LAYOUTS = ("one", "two recorded", "two moved together", "two of an earlier version", "ZooKeeper one", "ZooKeeper two")

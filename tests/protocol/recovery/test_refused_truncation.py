@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from tests.protocol.recovery.disks import unchecked_ensemble
-from tests.storage.kit import E1, E2, directory, stream, tree_of
+from tests.server.storage.kit import E1, E2, directory, stream, tree_of
 from trioquorum.events import LearnerSyncing, LogUnusable
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 from trioquorum.tree.data_tree import DataTree
 

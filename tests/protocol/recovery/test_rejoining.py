@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from trioquorum.peer.membership.members import Members
+from trioquorum.server.peer.membership.members import Members
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import node_name as node
 from trioquorum_transports.memory import MemoryNetwork

@@ -28,18 +28,18 @@ from tests.protocol.recovery.disks import (
     without_newest,
 )
 from tests.protocol.recovery.kit import damaged, origin
+from tests.server.storage.kit import E1, E2, directory, load, tree_of
 from tests.simulator.kit import events_of
-from tests.storage.kit import E1, E2, directory, load, tree_of
 from trioquorum import events
 from trioquorum.config import Settings
 from trioquorum.errors import StorageError, first_cause
-from trioquorum.offline.logs import truncate, verify
-from trioquorum.storage.advice import Remedy, diagnose
-from trioquorum.storage.completeness import encode_complete
-from trioquorum.storage.layout import find_layout
-from trioquorum.storage.log_format import HEADER, encode_records, parse_records
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.storage.advice import Remedy, diagnose
+from trioquorum.server.storage.completeness import encode_complete
+from trioquorum.server.storage.layout import find_layout
+from trioquorum.server.storage.log_format import HEADER, encode_records, parse_records
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.offline.logs import truncate, verify
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing import server_line
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup.directory import find_last_good_zxid, load_directory
@@ -516,7 +516,7 @@ def test_every_remedy_has_a_case():
     covered = {*REFUSED, *(case.remedy for case in WAITING.values())}
     with_own_test = {Remedy.CORRECT_DIRECTORIES, Remedy.SPECIFY_DATA_DIR, Remedy.COPY_MEMBERSHIP}
     with_own_test |= {Remedy.MOVE_LOGS, Remedy.SEPARATE_LOGS}
-    with_own_test |= {Remedy.TRUNCATE_TORN_FLUSH}  # tests/storage/test_torn_flush.py follows it.
+    with_own_test |= {Remedy.TRUNCATE_TORN_FLUSH}  # tests/server/storage/test_torn_flush.py follows it.
     assert covered | with_own_test >= set(Remedy)
 
 

@@ -15,18 +15,18 @@ from tests.protocol.recovery.disks import (
     without,
 )
 from tests.protocol.recovery.kit import damaged, origin, play
+from tests.server.storage.kit import E1, E2, E3, directory, load, set_data
 from tests.simulator.kit import events_of
-from tests.storage.kit import E1, E2, E3, directory, load, set_data
 from trioquorum.errors import CorruptLog, StorageError
 from trioquorum.events import BestReplicaIncomplete, DamageFound, DamageRepaired, Events, RepairBlocked
-from trioquorum.peer.leader.standalone import FORK_EPOCHS
-from trioquorum.storage.disk import RealDisk
-from trioquorum.storage.epochs import Membership
-from trioquorum.storage.log_format import encode_records
-from trioquorum.storage.log_writer import DiskSpaceMonitor
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.provenance import encode_origin, were_copied_in
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
+from trioquorum.server.peer.leader.standalone import FORK_EPOCHS
+from trioquorum.server.storage.disk import RealDisk
+from trioquorum.server.storage.epochs import Membership
+from trioquorum.server.storage.log_format import encode_records
+from trioquorum.server.storage.log_writer import DiskSpaceMonitor
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.provenance import encode_origin, were_copied_in
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.testing.seeded import run
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.zab.reconfig import parse_config

@@ -11,7 +11,7 @@ from tests.protocol.recovery.kit import NOW_MS
 from tests.simulator.kit import events_of
 from trioquorum.errors import StorageError
 from trioquorum.events import HistoryKept
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.testing.seeded import run
 from trioquorum.tools.backup import archive, restoring

@@ -28,10 +28,10 @@ from trioquorum.events import (
     HistoryKept,
     SessionRolledBack,
 )
-from trioquorum.storage import quarantine
-from trioquorum.storage.log_format import HEADER, parse_records
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.server.storage import quarantine
+from trioquorum.server.storage.log_format import HEADER, parse_records
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing.seeded import run
 
 LONG_SESSIONS = Settings(max_session_timeout_ms=600_000)

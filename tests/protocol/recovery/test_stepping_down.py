@@ -7,7 +7,7 @@ from tests.protocol.recovery.disks import disk_states, unchecked_ensemble
 from tests.simulator.kit import events_of
 from trioquorum.config import Settings
 from trioquorum.events import Elected, StateChanged, VotersWithoutData
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing.seeded import run
 
 

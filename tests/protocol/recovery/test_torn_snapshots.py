@@ -9,8 +9,8 @@ from tests.protocol.recovery.kit import play
 from tests.simulator.kit import events_of
 from trioquorum.events import HistoryKept
 from trioquorum.limits import Limits
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.testing.seeded import run
 
 

@@ -23,8 +23,8 @@ from trioquorum.events import (
     SyncReceived,
 )
 from trioquorum.limits import Limits
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.testing.peer import Life
 from trioquorum.wire.quorum import (

@@ -7,8 +7,8 @@ from tests.tree.kit import Connection, Server, at, contents, create, multi, set_
 from tests.zab.kit import show, zx
 from trioquorum.errors import CorruptSnapshot
 from trioquorum.invariants import InvariantViolation
-from trioquorum.storage.applier import CommittedLog
-from trioquorum.storage.snapshot_format import SnapshotParser, body_chunks
+from trioquorum.server.storage.applier import CommittedLog
+from trioquorum.server.storage.snapshot_format import SnapshotParser, body_chunks
 from trioquorum.tree.apply import Applied, apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.sessions import SessionIds

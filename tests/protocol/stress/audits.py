@@ -9,19 +9,19 @@ from typing import NamedTuple
 from tests.protocol.recovery.disks import directory_with
 from tests.protocol.recovery.kit import NOW_MS
 from tests.protocol.stress.reference import content, is_exact, paths_in
-from tests.storage.kit import forget_base, load
+from tests.server.storage.kit import forget_base, load
 from trioquorum.config import Settings
 from trioquorum.errors import ConfigError, StorageError, TruncationRefused
 from trioquorum.events import Events
 from trioquorum.limits import Limits
-from trioquorum.offline import logs
-from trioquorum.past.history import HistoryQuery, answer
-from trioquorum.past.log_cursor import Files
-from trioquorum.peer.learner_master.sync import disk_records, plan_history
-from trioquorum.storage.layout import find_layout
-from trioquorum.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, SNAPSHOT, load_newest, sorted_by_zxid
+from trioquorum.server.past.history import HistoryQuery, answer
+from trioquorum.server.past.log_cursor import Files
+from trioquorum.server.peer.learner_master.sync import disk_records, plan_history
+from trioquorum.server.storage.layout import find_layout
+from trioquorum.server.storage.log_format import HEADER, RECORD_OVERHEAD_BYTES
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.offline import logs
+from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, load_newest, sorted_by_zxid
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.paths import SPECIAL
 from trioquorum.wire.txn import payload_head

@@ -20,13 +20,13 @@ from tests.protocol.stress.audits import DirectoryCopy, audit_all
 from tests.protocol.stress.client import Writer
 from tests.protocol.stress.faults import Interruption, Nemesis
 from tests.protocol.stress.reference import Reference, content, is_refused_truncation, paths_in
-from tests.storage.kit import Stream
+from tests.server.storage.kit import Stream
 from trioquorum import events
 from trioquorum.config import Settings
 from trioquorum.errors import NotHandedOver, NotRestored
 from trioquorum.limits import Limits
-from trioquorum.storage import database
-from trioquorum.storage.snapshot_format import snapshot_chunks
+from trioquorum.server.storage import database
+from trioquorum.server.storage.snapshot_format import snapshot_chunks
 from trioquorum.testing import open_ensemble, seeded
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum.wire.zxid import zxid_epoch

@@ -12,9 +12,9 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.errors import LinkClosed
 from trioquorum.events import Events
-from trioquorum.peer.election.driver import ElectionDriver
-from trioquorum.peer.election.mesh import ElectionMesh
-from trioquorum.storage.snapshot_format import body_chunks
+from trioquorum.server.peer.election.driver import ElectionDriver
+from trioquorum.server.peer.election.mesh import ElectionMesh
+from trioquorum.server.storage.snapshot_format import body_chunks
 from trioquorum.testing import MemoryEnsemble
 from trioquorum.transport import Link, Listener, Transports
 from trioquorum.tree.data_tree import DataTree

@@ -24,8 +24,8 @@ from trioquorum.events import (
     VotersWithoutData,
 )
 from trioquorum.limits import Limits
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.peer import Life
 from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification

@@ -10,13 +10,13 @@ import trio.testing
 from trio.testing import MockClock
 
 from tests.protocol.upstream.kit import Raw, RawLeader, raw_leader
-from tests.storage.kit import create, tree_of
+from tests.server.storage.kit import create, tree_of
 from tests.zab.kit import zx
 from trioquorum.config import Settings
 from trioquorum.events import Event, SnapshotTaken
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.simulator.checkers.trees import contents
 from trioquorum.simulator.convergence import recover_tree
-from trioquorum.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, MemoryPeer, open_ensemble
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG

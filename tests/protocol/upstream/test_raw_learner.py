@@ -10,14 +10,14 @@ from trio.testing import MockClock
 from tests.kit.frame_client import Raw as RawClient, session
 from tests.kit.raw_clients import create
 from tests.protocol.upstream.kit import Raw, ack_epoch, dial, introduce, raw_voter
-from tests.storage.kit import directory, tree_of
+from tests.server.storage.kit import directory, tree_of
 from tests.zab.kit import zx
 from trioquorum.client import Client
 from trioquorum.errors import LinkClosed, RequestFailed
 from trioquorum.events import LearnerLeft, LinkRefused, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.peer.links.frame_queue import OVERFLOW_REASON
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.links.frame_queue import OVERFLOW_REASON
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.wire.quorum import LearnerInfo, PacketType as P, QuorumPacket, encode_revalidate, encode_touched
 from trioquorum_transports.memory import MemoryNetwork

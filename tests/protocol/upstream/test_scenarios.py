@@ -62,7 +62,7 @@ ROWS: dict[int, Row] = {
         "a late peer adopts the standing leader, also after a stale vote from it",
         ELECTION.format("late_joiner"),
         ELECTION.format("late_joiner_stale_vote"),
-        "peer/election/test_driver.py::test_late_joiner_follows_existing_leader_immediately",
+        "server/peer/election/test_driver.py::test_late_joiner_follows_existing_leader_immediately",
     ),
     3: row("a lower round takes over the higher one and still agrees", ELECTION.format("newer_round")),
     4: row("a leader emerges although peers start over and over", ELECTION.format("restarts")),
@@ -77,7 +77,7 @@ ROWS: dict[int, Row] = {
     9: row("a lost notification is sent again", ELECTION.format("lost_messages"), ELECTION.format("silence")),
     10: row(
         "a notification without sense is dropped and nothing else; a later one elects",
-        "peer/election/test_mesh.py::test_malformed_message_is_dropped_and_link_stays_up",
+        "server/peer/election/test_mesh.py::test_malformed_message_is_dropped_and_link_stays_up",
         "wire/test_election.py::test_malformed_java_notifications",
         TRAP.format("11-one-bad-connection-ends-the-listener"),
     ),
@@ -102,12 +102,12 @@ ROWS: dict[int, Row] = {
     # Election links
     15: row(
         "dead, silent, hostile and doubled links delay nobody, spin nowhere, and leave nothing",
-        "peer/election/test_mesh.py::test_hung_dial_times_out",
-        "peer/election/test_mesh.py::test_dead_address_does_not_delay_other_peers",
-        "peer/election/test_mesh.py::test_pending_handshakes_are_bounded",
-        "peer/election/test_mesh.py::test_invalid_hello_is_rejected",
-        "peer/election/test_mesh.py::test_oversized_frame_closes_only_that_link",
-        "peer/election/test_mesh.py::test_stop_closes_links_and_releases_port",
+        "server/peer/election/test_mesh.py::test_hung_dial_times_out",
+        "server/peer/election/test_mesh.py::test_dead_address_does_not_delay_other_peers",
+        "server/peer/election/test_mesh.py::test_pending_handshakes_are_bounded",
+        "server/peer/election/test_mesh.py::test_invalid_hello_is_rejected",
+        "server/peer/election/test_mesh.py::test_oversized_frame_closes_only_that_link",
+        "server/peer/election/test_mesh.py::test_stop_closes_links_and_releases_port",
         "wire/test_election.py::test_malformed_java_hellos",
         TRAP.format("07-a-dead-peer-blocks-the-others"),
         but="a port in use is an error at start, at once: a second try would hide the other server for a while",
@@ -151,7 +151,7 @@ ROWS: dict[int, Row] = {
         "who comes second does not move the epoch; without a quorum's ACKEPOCH the current epoch stays; lost files",
         RAW_LEARNER + "test_late_follower_does_not_raise_epoch",
         RAW_LEARNER + "test_leader_steps_down_without_ackepoch_quorum",
-        "storage/test_epochs.py::test_load_initializes_epoch_files",
+        "server/storage/test_epochs.py::test_load_initializes_epoch_files",
     ),
     26: row(
         "who pings and never acknowledges is given up in time",
@@ -166,9 +166,9 @@ ROWS: dict[int, Row] = {
     ),
     28: row(
         "after TRUNC inside a file, at its border, to nothing: exactly the rest is read back",
-        "storage/test_txn_log.py::test_truncate_keeps_records_up_to_zxid",
-        "storage/test_database.py::test_truncate_applies_to_memory_and_disk",
-        "storage/test_database.py::test_crash_during_truncate",
+        "server/storage/test_txn_log.py::test_truncate_keeps_records_up_to_zxid",
+        "server/storage/test_database.py::test_truncate_applies_to_memory_and_disk",
+        "server/storage/test_database.py::test_crash_during_truncate",
         ENSEMBLE + "test_uncommitted_write_is_discarded_on_rejoin",
     ),
     29: row(
@@ -226,15 +226,15 @@ ROWS: dict[int, Row] = {
     38: row(
         "who cannot write an epoch never serves, and keeps the one it had; an unfinished epoch file is recovered from",
         "protocol/ensembles/test_trust.py::test_peer_with_unwritable_epoch_never_serves",
-        "storage/test_epochs.py::test_load_initializes_epoch_files",
+        "server/storage/test_epochs.py::test_load_initializes_epoch_files",
     ),
     # Requests and sessions
     39: row(
         "order within a session, no waiting between sessions; a commit out of order ends the role",
         CASES + "test_requests_are_ordered_only_within_session",
-        "pipeline/test_learner.py::test_sync_and_following_write_in_one_batch_are_both_answered",
+        "server/pipeline/test_learner.py::test_sync_and_following_write_in_one_batch_are_both_answered",
         LEARNER.format("broadcast"),
-        "storage/test_database.py::test_commits_must_follow_log_order",
+        "server/storage/test_database.py::test_commits_must_follow_log_order",
     ),
     40: row(
         "later requests see pending changes; a failed multi leaves none; versions wrap; a session's pending ephemerals",
@@ -259,7 +259,7 @@ ROWS: dict[int, Row] = {
         "the end of a session replays equally with and without its list of ephemerals; the first ephemeral upgrades a "
         "local session once, also if its goodbye is right behind",
         "tree/test_data_tree.py::test_close_session_deletes_listed_then_remaining_ephemerals",
-        "storage/test_images.py::test_zookeeper_data_directory_loads",
+        "server/storage/test_images.py::test_zookeeper_data_directory_loads",
         TRAP.format("16-close-session-over-a-fuzzy-snapshot"),
         LOCAL + "test_first_ephemeral_upgrades_session",
         LOCAL + "test_pipelined_upgrade_and_close_session",
@@ -277,40 +277,40 @@ ROWS: dict[int, Row] = {
     45: row(
         "multis while a snapshot is written or sent are all or nothing; counters and sessions are right at once",
         CASES + "test_multis_during_snapshot_sync_are_atomic",
-        "storage/test_snapshot_format.py::test_fuzzy_snapshot_and_log_load_without_digest_mismatch",
+        "server/storage/test_snapshot_format.py::test_fuzzy_snapshot_and_log_load_without_digest_mismatch",
         TRAP.format("15-half-a-multi"),
     ),
     46: row(
         "digests are equal after DIFF, SNAP and replay; what is missing is noticed",
         CASES + "test_digests_match_after_any_sync_mode",
-        "storage/test_database.py::test_log_digests_are_verified",
+        "server/storage/test_database.py::test_log_digests_are_verified",
         TRAP.format("26-a-hole-in-the-committed-log"),
     ),
     # Storage
     47: row(
         "a damaged or cut snapshot gives way to the one before, and is found by its checksum",
-        "storage/test_images.py::test_corrupt_snapshot_falls_back_to_older_one",
-        "storage/test_snapshot_format.py::test_any_bit_flip_is_detected",
-        "storage/test_snapshot_format.py::test_truncated_snapshot_is_rejected",
+        "server/storage/test_images.py::test_corrupt_snapshot_falls_back_to_older_one",
+        "server/storage/test_snapshot_format.py::test_any_bit_flip_is_detected",
+        "server/storage/test_snapshot_format.py::test_truncated_snapshot_is_rejected",
     ),
     48: row(
         "a log without a usable snapshot is refused unless an operator vouches for it; a wiped voter does not vote",
-        "storage/test_provenance.py::test_log_without_snapshot_is_rejected",
-        "storage/test_provenance.py::test_log_without_snapshot_loads_when_empty_snapshot_is_trusted",
+        "server/storage/test_provenance.py::test_log_without_snapshot_is_rejected",
+        "server/storage/test_provenance.py::test_log_without_snapshot_loads_when_empty_snapshot_is_trusted",
         "protocol/ensembles/test_trust.py::test_wiped_and_lagging_voters_do_not_form_quorum",
         TRAP.format("08-lost-snapshot-is-no-empty-database"),
     ),
     49: row(
         "snapshot and log lead to the same tree, failed writes included; the committed log is filled up to its bound",
-        "storage/test_database.py::test_durable_transactions_survive_any_operation_sequence",
-        "storage/test_database.py::test_load_fills_committed_log_with_newest_records",
+        "server/storage/test_database.py::test_durable_transactions_survive_any_operation_sequence",
+        "server/storage/test_database.py::test_load_fills_committed_log_with_newest_records",
         "tree/test_properties.py::test_replay_over_fuzzy_snapshot_yields_same_tree",
     ),
     50: row(
         "logs grow in steps and give space back; empty last files are no harm, in the middle they are damage",
-        "storage/test_disk.py::test_preallocation_is_trimmed_on_close",
-        "storage/test_txn_log.py::test_last_file_without_header_is_removed",
-        "storage/test_txn_log.py::test_empty_middle_file_is_corruption",
+        "server/storage/test_disk.py::test_preallocation_is_trimmed_on_close",
+        "server/storage/test_txn_log.py::test_last_file_without_header_is_removed",
+        "server/storage/test_txn_log.py::test_empty_middle_file_is_corruption",
         TRAP.format("33-empty-last-log"),
         but="there is no limit on the size of one log: a new one begins with every snapshot",
     ),
@@ -421,7 +421,7 @@ ROWS: dict[int, Row] = {
 ELSEWHERE: dict[int, str] = {
     17: "TLS between peers is a transport's business: no scenario of the protocol",
     18: "SASL between peers: authentication, no scenario of the protocol",
-    64: "four-letter words concern one server alone, not the quorum; they are tested in server/test_four_letter.py",
+    64: "four-letter words concern one server, not the quorum; see server/client_port/test_four_letter.py",
 }
 """Scenarios without a test here, and why."""
 

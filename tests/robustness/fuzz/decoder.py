@@ -14,7 +14,7 @@ import typer
 
 from tests.robustness.fuzz import recorded
 from trioquorum.errors import FrameRefused, PeerProtocolError, RequestFailed
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.wire.client import (
     REQUEST_HEADER,
     decode_connect,

@@ -9,20 +9,20 @@ from trioquorum.config import STANDALONE_CLIENT, standalone
 from trioquorum.errors import Code
 from trioquorum.events import Event, Events
 from trioquorum.limits import Limits
-from trioquorum.metrics.collector import Metrics
-from trioquorum.net.framing import FrameSplitter
-from trioquorum.pipeline.auth import Authentication
-from trioquorum.pipeline.connection_state import ClientState
-from trioquorum.pipeline.leader import LeaderService
-from trioquorum.pipeline.options import ServiceOptions
-from trioquorum.pipeline.stats import ServerStats
-from trioquorum.server.admission import Admission, ClientSide, ConnectionThrottle
-from trioquorum.server.connection import Connection
-from trioquorum.server.four_letter import WORDS
-from trioquorum.storage.database import Database
-from trioquorum.storage.log_writer import DiskSpaceMonitor, LogWriter
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.txn_log import TxnLog
+from trioquorum.server.client_port.admission import Admission, ClientSide, ConnectionThrottle
+from trioquorum.server.client_port.connection import Connection
+from trioquorum.server.client_port.four_letter import WORDS
+from trioquorum.server.metrics.collector import Metrics
+from trioquorum.server.pipeline.auth import Authentication
+from trioquorum.server.pipeline.connection_state import ClientState
+from trioquorum.server.pipeline.leader import LeaderService
+from trioquorum.server.pipeline.options import ServiceOptions
+from trioquorum.server.pipeline.stats import ServerStats
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.log_writer import DiskSpaceMonitor, LogWriter
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.txn_log import TxnLog
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.sessions import SessionIds
 from trioquorum.wire.records import EventType, Op, Xid

@@ -20,7 +20,7 @@ from tests.kit.raw_clients import rss_bytes
 from tests.robustness.fuzz import recorded
 from tests.robustness.fuzz.mutating import mutated
 from trioquorum.errors import Code
-from trioquorum.net.framing import FrameSplitter
+from trioquorum.system.net.framing import FrameSplitter
 
 INPUT_BYTES_MAX: Final = 2048
 AT_ONCE: Final = 50

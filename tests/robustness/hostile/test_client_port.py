@@ -30,7 +30,7 @@ from tests.kit.raw_clients import (
     text,
 )
 from trioquorum.events import ClientFrameRefused, ClientRefused, LearnerLeft, StateChanged
-from trioquorum.server.sockets import SocketClient
+from trioquorum.server.client_port.sockets import SocketClient
 from trioquorum.transport import Address
 from trioquorum.wire.client import frame
 from trioquorum.wire.records import ConnectRequest

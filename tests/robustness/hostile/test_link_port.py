@@ -24,8 +24,8 @@ from tests.kit.raw_clients import (
 )
 from trioquorum.errors import LinkClosed
 from trioquorum.limits import Limits
-from trioquorum.net.framing import FrameSplitter
-from trioquorum.server.stream_clients import remote_ip
+from trioquorum.server.client_port.stream_clients import remote_ip
+from trioquorum.system.net.framing import FrameSplitter
 from trioquorum.transport import Address, Link, Transports
 from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork

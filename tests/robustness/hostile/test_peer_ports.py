@@ -22,7 +22,7 @@ from trioquorum.events import (
     SessionExpired,
     StateChanged,
 )
-from trioquorum.peer.learner_master.handler import LearnerPort
+from trioquorum.server.peer.learner_master.handler import LearnerPort
 from trioquorum.transport import Link
 from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification
 from trioquorum.wire.quorum import (
@@ -326,7 +326,7 @@ async def test_a_learner_that_never_reads_its_snapshot_has_its_full_queue_discar
             assert await client.reply() == (number, 0)
         await trio.testing.wait_all_tasks_blocked(0.01)
         # It may still catch up from the log.
-        # tests/peer/learner_master/test_catch_up.py covers the timeout for lack of progress.
+        # tests/server/peer/learner_master/test_catch_up.py covers the timeout for lack of progress.
         outbox = handlers[STRANGER].outbox
         assert (outbox.used_fraction, len(outbox)) == (math.inf, 0)
         await deaf.aclose()

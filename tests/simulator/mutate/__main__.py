@@ -24,7 +24,7 @@ RESULTS: Final = ROOT / "build" / "mutate"
 CORE_TESTS: Final = (
     "tests/zab",
     "tests/protocol/scripts",
-    "tests/storage/test_verdict.py",
+    "tests/server/storage/test_verdict.py",
     "tests/config/test_membership_rule.py",
     "tests/client/test_attempt_policy.py",
     "tests/client/test_lock_rules.py",

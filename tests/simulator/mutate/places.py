@@ -14,7 +14,7 @@ ROOT: Final = Path(__file__).parents[3]
 
 CORE: Final = (
     "zab/*.py",
-    "storage/verdict.py",
+    "server/storage/verdict.py",
     "config/membership.py",
     "client/connecting/attempts.py",
     "client/leases/loss.py",
@@ -22,7 +22,7 @@ CORE: Final = (
 )
 """The pure rules on which safety rests, below ``trioquorum/``. Each of their mutants must be caught or explained."""
 
-SERVER: Final = ("zab/*.py", "peer/**/*.py", "pipeline/*.py", "storage/*.py", "tree/*.py")
+SERVER: Final = ("zab/*.py", "server/peer/**/*.py", "server/pipeline/*.py", "server/storage/*.py", "tree/*.py")
 """The files from which samples are drawn."""
 
 KINDS: Final = {
@@ -59,7 +59,7 @@ _PIECE: Final = re.compile(
 )
 """Matches batch sizes, intervals and fast-path thresholds, for which an off-by-one change is not a bug."""
 
-_FOR_PEOPLE: Final = ("trioquorum/pipeline/audit.py", "trioquorum/pipeline/stats.py")
+_FOR_PEOPLE: Final = ("trioquorum/server/pipeline/audit.py", "trioquorum/server/pipeline/stats.py")
 """Modules that only log, count or compare for diagnostics; mutating them does not cause a protocol bug."""
 
 _SAID_AGAIN: Final = re.compile(r"\b(encode_notification|PacketType\.PING)\b")
@@ -91,7 +91,9 @@ class Bug(msgspec.Struct, frozen=True):
 
     @property
     def package(self) -> str:
-        return self.file.split("/")[1]
+        """The directory below ``trioquorum/``, in which each part of the server counts separately."""
+        directories = self.file.split("/")[1:-1]
+        return "/".join(directories[: 2 if directories[0] == "server" else 1])
 
     def planted(self, source: bytes) -> bytes:
         """Return ``source`` with the bug applied."""

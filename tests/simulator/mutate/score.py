@@ -44,11 +44,11 @@ def table(verdicts: Sequence[Verdict]) -> str:
     folders = sorted({verdict.bug.package for verdict in verdicts})
     groups = [(folder, [it for it in verdicts if it.bug.package == folder]) for folder in folders]
     groups += [(kind, [it for it in verdicts if it.bug.kind == kind]) for kind in kinds]
-    lines = [f"{'':12}{'bugs':>6}{'caught':>8}{'survived':>10}{'never triggered':>17}"]
+    lines = [f"{'':16}{'bugs':>6}{'caught':>8}{'survived':>10}{'never triggered':>17}"]
     for name, group in [*groups, ("all", list(verdicts))]:
         survivors = [it for it in group if not it.caught_by]
         never = sum(not it.triggering for it in survivors)
-        lines.append(f"{name:12}{len(group):6}{len(group) - len(survivors):8}{len(survivors):10}{never:17}")
+        lines.append(f"{name:16}{len(group):6}{len(group) - len(survivors):8}{len(survivors):10}{never:17}")
     return "\n".join(lines)
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import trio
 
-from tests.storage.kit import image
+from tests.server.storage.kit import image
 from trioquorum.tools.backup.directory import load_directory
 from trioquorum.tree.data_tree import DataTree
 

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from tests.storage.kit import content
-from trioquorum.storage.memory_disk import MemoryDisk
-from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
-from trioquorum.storage.txn_log import FileReader
+from tests.server.storage.kit import content
+from trioquorum.server.storage.memory_disk import MemoryDisk
+from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
+from trioquorum.server.storage.txn_log import FileReader
 from trioquorum.tree.apply import apply_txn
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.paths import CONFIG

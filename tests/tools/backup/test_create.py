@@ -14,7 +14,7 @@ from trioquorum.config import PEER_ID_MAX, Settings
 from trioquorum.errors import ConnectFailed, LinkClosed, PeerProtocolError
 from trioquorum.events import LearnerLeft, LearnerSynced, StateChanged
 from trioquorum.limits import Limits
-from trioquorum.metrics.backups import BACKUP_OBSERVER_IDS
+from trioquorum.server.metrics.backups import BACKUP_OBSERVER_IDS
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.tools.backup.create import BackupObserver, Copy, copy_tree
 from trioquorum.transport import Address, Link, Transports

@@ -14,10 +14,10 @@ import pytest
 
 from tests.kit.command_line import run
 from tests.kit.samples import sample
-from tests.storage.kit import OnDisk
+from tests.server.storage.kit import OnDisk
 from tests.tools.backup.directories import lay_out
 from trioquorum.cli import subtrees
-from trioquorum.storage.set_aside import set_aside
+from trioquorum.server.storage.set_aside import set_aside
 from trioquorum.tools.backup import archive, cleanup
 
 INTERRUPTED = """

@@ -5,12 +5,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from tests.admin.in_memory import AdminPorts, back_up
+from tests.server.admin.in_memory import AdminPorts, back_up
 from tests.tools.monitor.election_events import STORY, at
 from trioquorum.config import Settings
 from trioquorum.events import ConnectionsKept, LearnerSynced, LearnerSyncing, VoteHeard
 from trioquorum.limits import Limits
-from trioquorum.metrics.backups import BACKUP_OBSERVER_IDS
+from trioquorum.server.metrics.backups import BACKUP_OBSERVER_IDS
 from trioquorum.testing import open_ensemble
 from trioquorum.tools.monitor.explaining import group_elections
 from trioquorum_transports.memory import MemoryNetwork

@@ -18,13 +18,13 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair
 
-from tests.admin.scene import answer_of
-from trioquorum.admin.server import Admin
-from trioquorum.admin.settings import AdminSettings
+from tests.server.admin.scene import answer_of
 from trioquorum.config import Settings
 from trioquorum.errors import ConnectFailed, TrioquorumError
 from trioquorum.limits import Limits
-from trioquorum.peer.run import serve
+from trioquorum.server.admin.server import Admin
+from trioquorum.server.admin.settings import AdminSettings
+from trioquorum.server.peer.run import serve
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
 from trioquorum_transports.memory import MemoryNetwork

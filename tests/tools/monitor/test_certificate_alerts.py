@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.admin.servers import server
 from tests.kit.pki import DAY_S, ca, crl, leaf, write_files
+from tests.server.admin.servers import server
 from trioquorum.config.security import TlsSettings
-from trioquorum.process.clocks import wall_clock_ms
+from trioquorum.system.clocks import wall_clock_ms
 
 RULES = Path(__file__).parents[3] / "ops/monitoring/alerts.yaml"
 

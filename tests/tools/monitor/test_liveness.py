@@ -16,7 +16,7 @@ from trioquorum import cli
 from trioquorum.cli import monitor
 from trioquorum.config import load_peers_toml
 from trioquorum.events import Events
-from trioquorum.peer.run import serve
+from trioquorum.server.peer.run import serve
 from trioquorum.tools.monitor import status
 from trioquorum.tools.monitor.status import ensemble_status
 from trioquorum.tools.monitor.targets import Target, choose_address

@@ -3,7 +3,7 @@
 import pytest
 
 from trioquorum import events
-from trioquorum.metrics.refusals import CLIENT_REFUSAL_S, ActiveRefusal, ActiveRefusals, parse_refusals
+from trioquorum.server.metrics.refusals import CLIENT_REFUSAL_S, ActiveRefusal, ActiveRefusals, parse_refusals
 
 SERVES = events.Established(role="follower", leader=1, epoch=2, zxid=0)
 HAS_SPACE = events.DiskHasRoom(free_bytes=1)

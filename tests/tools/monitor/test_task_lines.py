@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.project.docs.pages import blocks
-from trioquorum.admin.feed import TaskInfo
+from trioquorum.server.admin.feed import TaskInfo
 from trioquorum.tools.monitor.task_lines import format_tasks
 
 

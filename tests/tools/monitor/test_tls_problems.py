@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 from tests.kit.certificates import Authority, openssl, peer_tls
 from tests.kit.launcher import wait_until
 from tests.kit.mixed import MixedEnsemble
-from tests.server.handshakes import negotiate
-from tests.server.tls_server import serving
+from tests.server.tls.handshakes import negotiate
+from tests.server.tls.tls_server import serving
 from trioquorum import cli
 from trioquorum.cli.shared import tls_from_options
 from trioquorum.config.security import TlsSettings

@@ -16,7 +16,7 @@ from tests.kit.mixed import MixedEnsemble
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(400)]
 
 PRETENDING = """\
-from trioquorum.server import metric_values
+from trioquorum.server.client_port import metric_values
 metric_values.VERSION = "3.9.5-, built on 2026-01-01 00:00 UTC"
 from trioquorum.cli import main
 main()

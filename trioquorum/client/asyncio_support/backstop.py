@@ -66,7 +66,7 @@ from trioquorum.client.asyncio_support.wait_for import WAIT_FOR_DROPS_CANCELLATI
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.leases.loss import HeldLock
 from trioquorum.errors import SessionExpiredError, leaves
-from trioquorum.runtime import loops, report_failed_probe, try_probe
+from trioquorum.system.introspection import loops, report_failed_probe, try_probe
 
 REPEAT_INTERVAL_S: Final = 0.25
 REPEATS_PER_INTERVAL_MAX: Final = 8

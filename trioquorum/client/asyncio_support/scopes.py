@@ -41,7 +41,7 @@ from trioquorum.client.asyncio_support.backstop import (
 from trioquorum.client.failures import is_session_failure
 from trioquorum.client.leases.loss import HeldLock
 from trioquorum.client.leases.record import current_scopes
-from trioquorum.runtime import loops, report_failed_probe, try_probe
+from trioquorum.system.introspection import loops, report_failed_probe, try_probe
 
 
 class OneShotScope:

@@ -15,7 +15,7 @@ import anyio
 
 from trioquorum.client.asyncio_support.scopes import OneShotScope
 from trioquorum.client.failures import common_reason, reraise
-from trioquorum.runtime.loops import is_cancelled_by_anyio
+from trioquorum.system.introspection.loops import is_cancelled_by_anyio
 
 NAME: Final = "trioquorum.client"
 

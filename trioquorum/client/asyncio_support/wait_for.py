@@ -26,15 +26,15 @@ The fix is partial. These loops run until the backstop's session timeout:
 as children of an AnyIO task group instead, with their cleanup in a shield. ``lost-locks.md`` lists the loops that never
 stop. Add a loop that the fix misses to one of these lists, and add no rule here.
 
-When support for Python 3.11 ends, delete this module, ``runtime/wait_for.py``, the backstop's ``repeater`` and the
-scope's ``is_notified``.
+When support for Python 3.11 ends, delete this module, ``system/introspection/wait_for.py``, the backstop's ``repeater``
+and the scope's ``is_notified``.
 """
 
 import asyncio
 import sys
 from typing import Any, Final, Protocol
 
-from trioquorum.runtime import loops, wait_for
+from trioquorum.system.introspection import loops, wait_for
 
 WAIT_FOR_DROPS_CANCELLATIONS: Final = sys.version_info < (3, 12)
 

@@ -27,8 +27,8 @@ from trioquorum.client.leases.record import Scope, current_scopes
 from trioquorum.client.recipes.handles import LockHandle, get_hold, held_handles
 from trioquorum.client.tasks import task_group
 from trioquorum.errors import RequestFailed
-from trioquorum.process.latch import Latch
-from trioquorum.process.trio_thread import ThreadTask
+from trioquorum.system.latch import Latch
+from trioquorum.system.trio_thread import ThreadTask
 
 T = TypeVar("T")
 H = TypeVar("H", bound=LockHandle)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from trioquorum.client.callbacks import require_sync
 from trioquorum.client.leases.ownership import select_only
-from trioquorum.runtime.parties import is_called_by_with_statement
+from trioquorum.system.introspection.parties import is_called_by_with_statement
 
 F = TypeVar("F", bound=Callable[..., Any])
 V = TypeVar("V")

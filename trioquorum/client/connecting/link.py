@@ -16,7 +16,7 @@ from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import background
 from trioquorum.client.transaction import decode_results
 from trioquorum.errors import Code, LinkClosed, PeerProtocolError
-from trioquorum.runtime.direct_stream import DirectStream
+from trioquorum.system.introspection.direct_stream import DirectStream
 from trioquorum.wire.records import WRITES, Op
 from trioquorum.wire.renewal import decode_renewal
 

@@ -16,7 +16,7 @@ import anyio
 from trioquorum.client.clock import elapsed_s
 from trioquorum.client.tasks import loop_getter
 from trioquorum.errors import ConnectFailed
-from trioquorum.runtime.loops import on_trio
+from trioquorum.system.introspection.loops import on_trio
 
 T = TypeVar("T")
 

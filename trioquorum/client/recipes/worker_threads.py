@@ -22,8 +22,8 @@ from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.leases.record import Scope, current_scopes, scopes_of
 from trioquorum.client.lifecycle import Lifecycle
 from trioquorum.client.recipes.handles import LockHandle, get_hold
-from trioquorum.runtime.executors import executor_observers
-from trioquorum.runtime.workers import find_jobs, report_unknown_worker, still_running
+from trioquorum.system.introspection.executors import executor_observers
+from trioquorum.system.introspection.workers import find_jobs, report_unknown_worker, still_running
 
 POLL_S_MIN: Final = 0.001
 POLL_S_MAX: Final = 0.02

@@ -32,7 +32,7 @@ from trioquorum.config.zookeeper.servers import (
     next_dynamic_file,
     parse_servers,
 )
-from trioquorum.portable.files import flush_path, retry_if_in_use, set_owner
+from trioquorum.system.platforms.files import flush_path, retry_if_in_use, set_owner
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.zab.membership import MembershipState, outranks
 from trioquorum.zab.quorum import Member, QuorumConfig

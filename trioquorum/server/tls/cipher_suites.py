@@ -12,7 +12,7 @@ from typing import Final
 
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
-from trioquorum.portable.files import private_file
+from trioquorum.system.platforms.files import private_file
 
 _VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
 _TLS13_PREFERRED: Final = "TLS_AES_256_GCM_SHA384"

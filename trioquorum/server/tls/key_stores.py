@@ -18,8 +18,8 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from trioquorum.errors import ConfigError, PeerProtocolError
-from trioquorum.portable.files import private_file
 from trioquorum.server.tls.pkcs12 import Bag, read_bags
+from trioquorum.system.platforms.files import private_file
 from trioquorum.wire.certificate import SERVER_AUTH_OID, read_certificate
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from trioquorum.config import ServerConfig
 from trioquorum.config.checks import is_reachable, peer_addresses
 from trioquorum.config.security import TlsSettings
 from trioquorum.errors import ConfigError
-from trioquorum.pipeline.kerberos import acceptor
+from trioquorum.server.pipeline.kerberos import acceptor
 from trioquorum.server.tls.cipher_suites import unusable_suites
 from trioquorum.server.tls.contexts import client_context, own_certificate, server_context, trusted_certificates
 from trioquorum.server.tls.findings import NAMES_CHARS_MAX, Finding, Severity

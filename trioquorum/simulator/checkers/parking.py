@@ -11,7 +11,7 @@ import trio
 
 from trioquorum.events import ClientKnown, ConnectionsKept, Established, Event, PeerStarted, StateChanged, SyncReceived
 from trioquorum.invariants import InvariantViolation, broken
-from trioquorum.pipeline.connection_state import ClientState
+from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.simulator.checkers.sessions import find_connection
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT

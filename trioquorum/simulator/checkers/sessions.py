@@ -14,13 +14,13 @@ import trio
 from trioquorum.client import Client, State
 from trioquorum.errors import Code
 from trioquorum.invariants import invariant
-from trioquorum.pipeline.connection_state import ClientState
+from trioquorum.server.pipeline.connection_state import ClientState
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.log_format import HEADER, parse_records
+from trioquorum.server.storage.memory_disk import Files
+from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
 from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
-from trioquorum.storage.database import Database
-from trioquorum.storage.log_format import HEADER, parse_records
-from trioquorum.storage.memory_disk import Files
-from trioquorum.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.tree.acl import OPEN_ACL_ID
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import data_length

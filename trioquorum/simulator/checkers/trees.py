@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgspec
 
 from trioquorum.invariants import invariant
+from trioquorum.server.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.model import OWN_PATHS
-from trioquorum.storage.snapshot_format import SnapshotParser, snapshot_chunks
 from trioquorum.testing.safety.digests import check_digest
 from trioquorum.tree.acl import OPEN_ACL, OPEN_ACL_ID, READ_ACL, AclList
 from trioquorum.tree.apply import apply_txn

@@ -8,11 +8,11 @@ from typing import Final
 import trio
 
 from trioquorum.events import Event, LearnerSynced
+from trioquorum.server.storage.completeness import COMPLETE_FILE
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.memory_disk import FREE_BYTES
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
-from trioquorum.storage.completeness import COMPLETE_FILE
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.memory_disk import FREE_BYTES
 from trioquorum.testing.sim_disk import SimDisk
 from trioquorum.zab.quorum import QuorumConfig
 

@@ -12,11 +12,11 @@ import msgspec
 import trio
 
 from trioquorum.invariants import InvariantViolation
+from trioquorum.server.storage.epochs import CURRENT
+from trioquorum.server.storage.provenance import INITIALIZE_MARKER
 from trioquorum.simulator.faults.disks import is_replicated
 from trioquorum.simulator.nemesis import Nemesis
 from trioquorum.simulator.plan import Fault
-from trioquorum.storage.epochs import CURRENT
-from trioquorum.storage.provenance import INITIALIZE_MARKER
 
 RESTART_WAIT_S: Final = 5.0
 """Maximum time that the operator waits for a restarted server before moving on to the next."""

@@ -13,7 +13,7 @@ import trio
 from trioquorum import events
 from trioquorum.errors import PeerProtocolError
 from trioquorum.invariants import InvariantViolation, invariant
-from trioquorum.storage.database import Database
+from trioquorum.server.storage.database import Database
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, OBSERVER_MASTER_PORT, QUORUM_PORT
 from trioquorum.testing.safety.history import DeliveryChecker
 from trioquorum.testing.safety.links import Links

@@ -14,7 +14,7 @@ from typing import Final
 
 from trioquorum.events import Committed, DigestMismatch, Established, Event, PeerStarted, PhaseChanged, SyncReceived
 from trioquorum.invariants import invariant
-from trioquorum.storage.database import Database
+from trioquorum.server.storage.database import Database
 from trioquorum.testing.safety.digests import check_digest
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.learner import follows

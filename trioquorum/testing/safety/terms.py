@@ -10,9 +10,9 @@ import msgspec
 
 from trioquorum import events
 from trioquorum.invariants import invariant
-from trioquorum.storage.database import Database
-from trioquorum.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
-from trioquorum.storage.log_queue import LogQueue
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT
+from trioquorum.server.storage.log_queue import LogQueue
 from trioquorum.wire.zxid import epoch_start_zxid, zxid_counter, zxid_epoch
 from trioquorum.zab.quorum import QuorumConfig
 

@@ -9,8 +9,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from trioquorum.portable.files import close_lock, lock_file, make_private_directory, open_lock, read_at, write_at
-from trioquorum.portable.processes import shutdown_signals
+from trioquorum.system.platforms.files import (
+    close_lock,
+    lock_file,
+    make_private_directory,
+    open_lock,
+    read_at,
+    write_at,
+)
+from trioquorum.system.platforms.processes import shutdown_signals
 
 LOCK_NAME: Final = ".backup-lock"
 LOCK_TIMEOUT_S: Final = 60.0

@@ -27,8 +27,8 @@ from trioquorum.client.recipes import Lock, LockHandle, TimedLease
 from trioquorum.client.recipes.handles import get_hold
 from trioquorum.client.recipes.retry import retry_call, watch_for_change
 from trioquorum.errors import Code, RequestFailed, TimedOut
-from trioquorum.process.lifecycle import notice
-from trioquorum.process.printable import printable
+from trioquorum.server.process.lifecycle import notice
+from trioquorum.system.printable import printable
 from trioquorum.tools.lock.command import GuardedCommand, open_command, report
 from trioquorum.tools.lock.watchdog import JOB_CONTROL_SIGNALS
 

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import trio
 
-from trioquorum.net.host_names import resolve_host
+from trioquorum.system.net.host_names import resolve_host
 from trioquorum.transport import LOOPBACK_HOSTS, Address
 
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from trioquorum.metrics.refusals import ActiveRefusal
+from trioquorum.server.metrics.refusals import ActiveRefusal
 from trioquorum.wire.zxid import zxid_epoch
 from trioquorum.zab.membership import reconfiguration_version
 from trioquorum.zab.quorum import QuorumConfig

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from trioquorum.client.four_letter import read_clientless_leader, read_mntr, read_srvr
 from trioquorum.errors import ConfigError
-from trioquorum.metrics.certificates import parse_failures, parse_warnings
-from trioquorum.metrics.refusals import parse_refusals
+from trioquorum.server.metrics.certificates import parse_failures, parse_warnings
+from trioquorum.server.metrics.refusals import parse_refusals
 from trioquorum.tools.monitor.observation import NO_ADDRESS, Finding, Kind, Observation, Role
 from trioquorum.tools.monitor.targets import Target
 from trioquorum.wire import status_keys

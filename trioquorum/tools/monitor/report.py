@@ -2,7 +2,7 @@
 
 import msgspec
 
-from trioquorum.metrics.refusals import ActiveRefusal
+from trioquorum.server.metrics.refusals import ActiveRefusal
 from trioquorum.tools.monitor.observation import Finding, Kind, Role
 
 

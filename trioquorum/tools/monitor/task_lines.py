@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from trioquorum.admin.feed import TaskInfo
+from trioquorum.server.admin.feed import TaskInfo
 
 INDENT: Final = "  "
 

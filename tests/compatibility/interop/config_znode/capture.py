@@ -23,8 +23,8 @@ from trioquorum.client.recipes import NodeCache
 from trioquorum.config import load_peers_toml
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.events import Established, Events
-from trioquorum.peer.run import Surroundings, serve
-from trioquorum.storage.memory_disk import MemoryDisk
+from trioquorum.server.peer.run import Surroundings, serve
+from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.testing import ZooKeeper
 from trioquorum.transport import Transports
 

@@ -9,10 +9,10 @@ from tests.kit.logs import read_logs
 from trioquorum.events import Events
 from trioquorum.invariants import invariant
 from trioquorum.limits import Limits
+from trioquorum.server.storage.database import Database
+from trioquorum.server.storage.disk import RealDisk
 from trioquorum.simulator.checkers import trees
 from trioquorum.simulator.committed_history import CommittedHistory
-from trioquorum.storage.database import Database
-from trioquorum.storage.disk import RealDisk
 from trioquorum.wire.records import Op
 from trioquorum.wire.txn import MultiTxn, decode_txn
 

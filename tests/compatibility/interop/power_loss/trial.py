@@ -13,8 +13,8 @@ from time import monotonic as now
 
 from tests.compatibility.interop.power_loss.servers import Failure, Ledger, Servers
 from tests.kit.launcher import WITHIN_S
-from trioquorum.storage.advice import TORN_FLUSH_TEXT
-from trioquorum.storage.log_format import RECORD_HEADER_BYTES, SECTOR_BYTES
+from trioquorum.server.storage.advice import TORN_FLUSH_TEXT
+from trioquorum.server.storage.log_format import RECORD_HEADER_BYTES, SECTOR_BYTES
 
 EVENTS = r"torn_tail_cut|disk_full|log_truncated|data_quarantined|damage_found|data_untrusted|\bSNAP\b|\bTRUNC\b"
 
@@ -122,8 +122,9 @@ class Trial:
     def _has_stale_sector(self, n, name, at):
         """Return True if the log ``name`` has the evidence of an unfinished flush at offset ``at``.
 
-        The evidence is a sector that ends with zeros where a record's header should be (``storage/torn_flush.py``).
-        If the disk wrote that sector and left out a later one, the hole looks like a lost block.
+        The evidence is a sector that ends with zeros where a record's header should be
+        (``server/storage/torn_flush.py``). If the disk wrote that sector and left out a later one, the hole looks like
+        a lost block.
         """
         disk = 1 if self.servers.kind == "split" else n
         with (self.servers.data(disk) / "version-2" / name).open("rb") as file:

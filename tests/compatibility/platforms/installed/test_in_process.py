@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from trioquorum.client.blocking import Client, Lock
-from trioquorum.portable import files, sockets
-from trioquorum.process.build import BUILD
+from trioquorum.server.process.build import BUILD
+from trioquorum.system.platforms import files, sockets
 from trioquorum.testing import ServerFailed, ZooKeeper
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]

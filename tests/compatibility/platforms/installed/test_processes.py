@@ -19,8 +19,8 @@ from typer.testing import CliRunner
 
 from trioquorum.cli import app
 from trioquorum.errors import StorageError
-from trioquorum.portable.processes import python_executable
-from trioquorum.storage.disk import RealDisk
+from trioquorum.server.storage.disk import RealDisk
+from trioquorum.system.platforms.processes import python_executable
 from trioquorum.tools.local.ensemble import PeerProcesses, assign_ports, peers_toml
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime]

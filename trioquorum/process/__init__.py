@@ -1,1 +1,0 @@
-"""Process-level infrastructure: startup, logging, clocks, signals and exit codes."""

@@ -1,0 +1,1 @@
+"""The client ports: listeners, connections and four-letter words."""

@@ -1,0 +1,57 @@
+"""Compares the leader's wall clock with its followers', and reports a disagreement (``zab/ensemble_clock.py``)."""
+
+from collections.abc import Callable
+
+import trio
+
+from trioquorum.events import ClockDisagrees
+from trioquorum.server.peer.context import PeerContext
+from trioquorum.server.peer.learner_master.handler import LearnerPort
+
+
+class ClockMonitor:
+    """The ensemble's time during one term. ``send_heartbeats`` pings all learners, which also sends them the time."""
+
+    def __init__(self, context: PeerContext, port: LearnerPort, send_heartbeats: Callable[[], None]) -> None:
+        self._context = context
+        self._port = port
+        self._send_heartbeats = send_heartbeats
+        self._has_changed = trio.Event()
+        self._previous: tuple[int, ...] = ()  # the dissenters at the previous heartbeat
+        self._reported: tuple[int, ...] = ()
+
+    def compare(self) -> None:
+        """Return to the wall clock if the other voters allow it."""
+        context, config = self._context, self._context.members.committed
+        others = config.voters - {context.config.my_id}
+        connected = {sid: it.clock for sid, it in self._port.handlers.items() if it.synced and sid in others}
+        offsets = {sid: link.offset for sid, link in connected.items() if link is not None}
+        absent = others - connected.keys()
+        if context.clock.reconcile(offsets, absent, has_quorum=config.contains_quorum(config.voters - absent)):
+            self._on_change()
+
+    def on_heartbeat(self) -> None:
+        """Compare the clocks, and warn of a disagreement that has lasted since the previous heartbeat."""
+        self.compare()
+        clock = self._context.clock
+        if clock.dissenters == self._previous != self._reported:
+            self._reported = clock.dissenters
+            if clock.dissenters:
+                self._context.events.emit(ClockDisagrees(ahead_ms=clock.ahead_ms, peers=clock.dissenters))
+        self._previous = clock.dissenters
+
+    async def run(self) -> None:
+        """Exchange times at once after a step of the wall clock or a jump of the ensemble's time, until cancelled."""
+        clock = self._context.clock
+        clock.on_step, self._port.on_clock = self._on_change, self.compare
+        try:
+            while True:
+                await self._has_changed.wait()
+                self._has_changed = trio.Event()
+                self.compare()
+                self._send_heartbeats()
+        finally:
+            clock.on_step = None
+
+    def _on_change(self) -> None:
+        self._has_changed.set()

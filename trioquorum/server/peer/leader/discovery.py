@@ -1,0 +1,367 @@
+"""The discovery phase of a term: agreeing with a quorum on a new epoch (quorum-protocol §7.1; ZooKeeper: Leader).
+
+``EpochAgreement`` (``zab/handshake.py``) counts the replies and decides; ``LeaderDiscovery`` adds the waits and their
+timeouts. ``Leading`` (``peer/leader/leading.py``) creates one for each term, and writes the epochs to disk between its
+steps.
+
+The leader's task and the learners' tasks meet at the events that ``__init__`` creates. A learner's call counts one
+reply, and waits until a quorum has replied. So a late learner passes through at once, and the leader does not have to
+track each learner's progress.
+
+Invariant: no learner is sent an epoch that is not on this peer's disk.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from trioquorum.errors import LinkClosed, PeerProtocolError, RoleEnded
+from trioquorum.events import PhaseChanged
+from trioquorum.server.metrics.backups import is_backup
+from trioquorum.server.peer.context import PeerContext
+from trioquorum.server.peer.election.driver import ElectionDriver
+from trioquorum.server.peer.founding import describe_observer_wait
+from trioquorum.server.peer.role_failures import advise_on_blocked_port
+from trioquorum.wire.zxid import epoch_start_zxid
+from trioquorum.zab.handshake import EpochAgreement, Obstacle
+from trioquorum.zab.restores import clock_epoch, has_other_quorums
+from trioquorum.zab.retry_policy import RoleOutcome
+from trioquorum.zab.standing import awaited_observers, is_proven
+
+ELECTION_HOLDOFF_S: Final = 1.5
+"""Covers the longest pause that a peer makes between two roles."""
+
+BOOTSTRAP_WAIT_S_MAX: Final = 2.0
+"""Empty or restored servers always wait one tick, at most this long, for all members to show their data and lists."""
+
+
+class LeaderDiscovery:
+    """The epoch agreement of one term. Cancelling ``accept_scope`` closes the learners' links and accepts no more."""
+
+    def __init__(
+        self, context: PeerContext, elections: ElectionDriver, outcome: RoleOutcome, accept_scope: trio.CancelScope
+    ) -> None:
+        self._context = context
+        self._elections = elections
+        self._outcome = outcome
+        self._accept_scope = accept_scope
+        self._init_limit_s = context.timeouts.init_limit_s
+        self._designated_limit_s = min(self._init_limit_s, 2 * context.timeouts.tick_s)
+        self._quorum_connect_s = 0.0  # how long a quorum took to connect
+        self.epoch = -1  # until a quorum has connected
+        members = context.members
+        self._agreement = EpochAgreement(
+            context.config.my_id,
+            members.committed,
+            context.epochs.accepted,
+            members.last_seen,
+            electors=elections.leading_votes,
+            written_under=members.written_under,
+        )
+        self._has_waited_a_tick = False
+        self._has_waited = False  # whether a quorum of empty voters may found an ensemble without the others
+        self._better_voter_error = ""  # the error message, if a voter has a better history
+        self._epoch_decided = trio.Event()  # a quorum has reported its acceptedEpoch (rule E)
+        self._epoch_known = trio.Event()  # this peer has written acceptedEpoch
+        self._epoch_acked = trio.Event()  # a quorum has promised to follow no older leader (rule A)
+        self._promisers = trio.lowlevel.ParkingLot()  # the learners' tasks that may yet have to send a ping (rule C)
+        self._may_sync = trio.Event()  # this peer has written currentEpoch
+        self.quorum_formed = trio.Event()  # a quorum has the history on disk (rule N)
+
+    async def wait_for_epoch(self) -> None:
+        """Wait until a quorum has connected, which determines ``epoch``, or raise ``RoleEnded``."""
+        context, policy = self._context, self._context.retry_policy
+        my_id, accepted = context.config.my_id, context.epochs.accepted
+        context.events.emit(PhaseChanged(phase="discovery", epoch=accepted))
+        accepted = context.history_guard.epoch_to_exceed()
+        if self._check_founding():
+            accepted = max(accepted, clock_epoch(context.clock.wall_ms()))  # above the tokens of a lost ensemble
+        self._propose_epoch(my_id, accepted)
+        timeout_s = policy.take_connect_timeout_s() if self._elections.has_connectivity else self._init_limit_s
+        if not self._elections.leading_votes:
+            # A designated leader was not elected: voters that do not come at once are electing another one.
+            timeout_s = self._designated_limit_s
+        began = trio.current_time()
+        address = context.members.addresses.my_quorum_address()
+        advice = advise_on_blocked_port(address)
+        timed_out = RoleEnded(f"no quorum connected to {address} within {timeout_s:g} s; {advice}")
+        with self._watching_electors():
+            await wait_or_raise(self._epoch_decided, timed_out, timeout_s)
+        self._quorum_connect_s = trio.current_time() - began
+
+    def announce(self) -> None:
+        """Let the learners' tasks announce the new epoch. Call this once acceptedEpoch is on disk."""
+        self._context.history_guard.prepare_to_lead(self.epoch)
+        self._epoch_known.set()
+
+    async def wait_for_acks(self) -> None:
+        """Wait until a quorum has acknowledged the epoch. Voters without data may not count (``zab/handshake.py``).
+
+        A connected voter that does not reply is writing the epoch, and its disk may be hung. It does not vote
+        meanwhile, so another election may succeed without it.
+
+        Raises:
+            RoleEnded: no quorum acknowledged in time, or a voter has a better history than this peer.
+        """
+        self._ack_own_epoch()
+        timeout_s = min(self._context.retry_policy.epoch_write_timeout_s + self._quorum_connect_s, self._init_limit_s)
+        with trio.move_on_after(timeout_s):
+            await self._epoch_acked.wait()
+        stuck = self._agreement.dispensable_laggards()
+        if stuck and not self._better_voter_error and self._elections.has_connectivity:
+            self._record_slow_disk(timeout_s)
+            raise RoleEnded(f"peers {sorted(stuck)} did not promise epoch {self.epoch} within {timeout_s:.1f} s")
+        otherwise = f"no quorum acknowledged epoch {self.epoch}"
+        # Under a founding policy empty voters are routine, and the voter that they wait for may be elected too.
+        limit_s = self._init_limit_s if self._context.may_found is None else max(timeout_s, self._designated_limit_s)
+        await wait_or_raise(self._epoch_acked, RoleEnded(otherwise), limit_s - timeout_s)
+        if self._better_voter_error:
+            raise RoleEnded(self._better_voter_error)
+        self._check_founding()  # The next step cannot be undone.
+
+    def allow_sync(self) -> None:
+        """Let the learners' tasks proceed to synchronization. Call this once currentEpoch is on disk."""
+        self._may_sync.set()
+
+    def ack_new_leader(self, sid: int, zxid: int) -> None:
+        """Rule N: record a peer's ACK of NEWLEADER, and set ``quorum_formed`` once a quorum has acknowledged."""
+        if not is_backup(sid) and self._agreement.ack_new_leader(sid, zxid):
+            self.quorum_formed.set()
+
+    async def epoch_to_propose(self, sid: int, accepted_epoch: int) -> int:
+        """Rule E: record a learner's acceptedEpoch, and return the new epoch once a quorum has connected."""
+        if not is_backup(sid):  # The agreement would remember the id of every backup for the whole term.
+            self._propose_epoch(sid, accepted_epoch)
+        timed_out = LinkClosed("timed out waiting for a quorum to agree on an epoch")
+        await wait_or_raise(self._epoch_known, timed_out, self._init_limit_s)
+        return self.epoch
+
+    async def epoch_acked(
+        self, sid: int, current_epoch: int, last_zxid: int, send_ping: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
+        """Rule A: record a learner's ACKEPOCH, and wait until a quorum has acknowledged and currentEpoch is written.
+
+        ``send_ping`` returns when the learner has answered. It is None if the learner cannot confirm its promise.
+        """
+        if not is_backup(sid):
+            self._ack_epoch(sid, current_epoch, last_zxid, can_confirm=send_ping is not None)
+        with trio.move_on_after(self._init_limit_s):
+            if send_ping is not None:
+                await self._confirm_promise(sid, send_ping)
+            await self._may_sync.wait()
+            return
+        raise LinkClosed("no quorum acknowledged the new epoch")
+
+    async def _confirm_promise(self, sid: int, send_ping: Callable[[], Awaitable[None]]) -> None:
+        """Rule C: ping ``sid`` whenever the agreement requires it, until a quorum has acknowledged the epoch."""
+        while not self._epoch_acked.is_set():
+            if (ping := self._agreement.ping_for(sid)) is None:
+                await self._promisers.park()
+                continue
+            await send_ping()
+            self._update_leader_summary()
+            if self._agreement.confirm_promise(sid, ping):
+                self._epoch_acked.set()
+                self._promisers.unpark_all()
+
+    def _propose_epoch(self, sid: int, accepted_epoch: int) -> None:
+        epoch = self._agreement.propose_epoch(sid, accepted_epoch)
+        if epoch is not None:
+            self.epoch = epoch
+            self._epoch_decided.set()
+
+    def _ack_epoch(self, sid: int, current_epoch: int, last_zxid: int, *, can_confirm: bool = False) -> None:
+        self._promisers.unpark_all()
+        self._update_leader_summary()  # The vote of this peer may have shown that it has lost data.
+        reached, is_copy = self._context.db.origin.voters_reached.get(sid, 0), self._elections.has_copied_data(sid)
+        proven = is_proven(current_epoch, last_zxid, reached=reached, is_copy=is_copy)
+        try:
+            acked = self._agreement.ack_epoch(sid, current_epoch, last_zxid, can_confirm=can_confirm, is_proven=proven)
+        except PeerProtocolError:
+            if self._agreement.obstacle() is None or sid in self._agreement.observers:
+                raise
+            # The empty voters were waiting for this voter, which should lead instead.
+            self._better_voter_error = f"voters without data waited for peer {sid}, which has more than this one"
+            self._epoch_acked.set()
+            raise LinkClosed(self._better_voter_error) from None
+        if acked:
+            self._epoch_acked.set()
+
+    def _ack_own_epoch(self) -> None:
+        self._ack_epoch(self._context.config.my_id, self._context.history_guard.epoch, self._context.db.last_zxid)
+
+    @property
+    def _is_untouched(self) -> bool:
+        """Whether this peer has no transaction, and no other voter has shown a sign of one."""
+        db, guard, elections = self._context.db, self._context.history_guard, self._elections
+        return db.untouched and guard.complete and elections.newest_epoch <= guard.epoch and not elections.data_seen
+
+    @property
+    def _is_empty(self) -> bool:
+        """Whether this peer would found a new ensemble, as far as it knows."""
+        return self._is_untouched and not self._context.history_guard.epoch
+
+    @property
+    def _awaits_lists(self) -> bool:
+        """Whether this peer has restored data, and the other peers still have time to show their lists of servers."""
+        return bool(self._context.db.origin.fence) and not self._has_waited_a_tick
+
+    @property
+    def _lists_differ(self) -> bool:
+        """Whether this peer has restored data that has not served yet, and has seen another list of servers."""
+        context, lists = self._context, self._elections.server_lists | self._elections.linked_lists
+        return bool(context.db.origin.fence) and has_other_quorums(context.members.committed, lists.values())
+
+    def _update_leader_summary(self) -> None:
+        """Give the agreement the state of this peer's history, and of its wait for the other members."""
+        context = self._context
+        db, guard, members = context.db, context.history_guard, context.members.committed
+        if not (guard.epoch or db.last_zxid or context.masters.has_any(members, context.config.my_id)):
+            linked = self._elections.mesh.linked() if self._has_waited_a_tick else None
+            self._agreement.observers = awaited_observers(members, linked, has_waited=self._has_waited)
+        needs_all_voters = self._awaits_lists or self._lists_differ
+        self._agreement.set_leader_summary(
+            guard.epoch,
+            db.last_zxid,
+            untouched=self._is_untouched,
+            has_waited=self._has_waited,
+            complete=guard.complete and not needs_all_voters,
+            usable=db.completeness.usable,
+        )
+
+    def proceed_alone(self, *, allowed: bool) -> None:
+        """Record whether the oracle lets this peer lead alone, and count its own reply to the open question again."""
+        context, my_id = self._context, self._context.config.my_id
+        self._agreement.alone = allowed
+        if not self._epoch_decided.is_set():
+            self._propose_epoch(my_id, context.epochs.accepted)
+        elif self._may_sync.is_set():
+            self.ack_new_leader(my_id, epoch_start_zxid(self.epoch))
+        elif self._epoch_known.is_set():
+            self._ack_own_epoch()
+
+    # Reasons to step down
+
+    def _check_founding(self) -> bool:
+        """Return whether this term founds a cluster under the policy ``may_found``; end the role if it may not."""
+        context = self._context
+        if context.may_found is None or context.db.last_zxid or context.history_guard.epoch:
+            return False
+        if not context.may_found():
+            raise RoleEnded("this peer has no data, and another member may have")
+        return True
+
+    @contextmanager
+    def _watching_electors(self) -> Iterator[None]:
+        """Rule Q: step down if a voter that elected this peer is LOOKING again after the grace period.
+
+        Raises:
+            RoleEnded: an elector has started another election.
+        """
+        began = trio.current_time()
+        max_wait_ms = self._context.config.leader_max_wait_for_epoch_ms
+        deserters: list[int] = []
+        scope = trio.CancelScope()
+
+        def on_voter_looking(sid: int) -> None:
+            if self._agreement.elector_left(sid, (trio.current_time() - began) * 1000, max_wait_ms):
+                deserters.append(sid)
+                scope.cancel(reason="an elector is LOOKING again")
+
+        with self._elections.watching_voters(on_voter_looking), scope:
+            yield
+        if self.epoch < 0 and deserters:
+            raise RoleEnded(f"peer {deserters[0]} elected this leader, but is LOOKING again")
+
+    async def watch_own_disk(self) -> None:
+        """Step down if persisting the new epoch is too slow, so that the waiting quorum can elect another leader.
+
+        Raises:
+            RoleEnded: an epoch write timed out.
+        """
+        await trio.lowlevel.checkpoint()
+        timeout_s = self._context.retry_policy.epoch_write_timeout_s
+        steps = ((self._epoch_decided, self._epoch_known), (self._epoch_acked, self._may_sync))
+        for begun, noted in steps:
+            await begun.wait()
+            hangs = RoleEnded(f"this peer's disk did not write epoch {self.epoch} within {timeout_s:g} s")
+            try:
+                await wait_or_raise(noted, hangs, timeout_s)
+            except RoleEnded:
+                self._record_slow_disk(timeout_s)
+                raise
+
+    def _record_slow_disk(self, timeout_s: float) -> None:
+        """Keep this peer from withdrawing (§5.4), unless the expired ``timeout_s`` cannot grow any further."""
+        self._outcome.met_slow_disk = timeout_s < self._init_limit_s
+
+    async def watch_missing_voters(self) -> None:
+        """Handle a quorum that is not enough, because some of its voters are empty or incomplete (§21.1).
+
+        Empty voters wait for the others (``peer/founding.py``). A wait that lasts is reported. A refusal does not end
+        the one tick for which restored data waits, because that wait would begin again in every term.
+
+        Raises:
+            RoleEnded: a voter that is waited for has refused this leader, and may be a better one.
+        """
+        await self._epoch_known.wait()
+        context, agreement, stepping_down = self._context, self._agreement, trio.Event()
+
+        def on_voter_looking(sid: int) -> None:
+            agreement.voter_looking(sid)
+            if agreement.deserters() and agreement.obstacle() is not None and not self._awaits_lists:
+                if agreement.highest_accepted([sid]) < self.epoch:  # It objects to the history, not the epoch.
+                    self._elections.end_role()  # At once, so that the voter stays LOOKING for the next election.
+                stepping_down.set()
+
+        with self._elections.watching_voters(on_voter_looking):
+            while True:
+                with trio.move_on_after(min(context.timeouts.tick_s, BOOTSTRAP_WAIT_S_MAX)):
+                    await stepping_down.wait()
+                is_waiting = agreement.obstacle() is not None and self._is_empty and not context.founding_wait.poll()
+                if agreement.obstacle() is not None and (self._awaits_lists or not agreement.deserters()):
+                    self._has_waited_a_tick, self._has_waited = True, not is_waiting
+                    self._ack_own_epoch()
+                if self._epoch_acked.is_set() and not stepping_down.is_set():
+                    return
+                if (obstacle := agreement.obstacle()) is not None:
+                    self._outcome.met_obstacle = True
+                    self._report(obstacle, is_waiting=is_waiting)
+                    if (accepted := agreement.highest_accepted(obstacle.missing)) >= self.epoch:
+                        await context.epochs.set_accepted(accepted)  # The next term must be one that it can join.
+                        raise RoleEnded(f"a voter required for the quorum has already accepted epoch {accepted}")
+                if stepping_down.is_set():
+                    raise RoleEnded("a voter that is needed has refused this leader")
+                if deserters := agreement.deserters():
+                    await self._hold_off_elections()
+                    raise RoleEnded(f"voters {sorted(deserters)} have refused this leader")
+
+    def _report(self, obstacle: Obstacle, *, is_waiting: bool) -> None:
+        """Report an obstacle. ``is_waiting`` means that only ``founding_wait_ms`` keeps empty voters from starting."""
+        context = self._context
+        running_observers = self._elections.mesh.linked().intersection(self._agreement.observers)
+        if obstacle.missing and running_observers.issuperset(obstacle.missing):
+            context.history_guard.report_wait(describe_observer_wait(obstacle.incomplete, obstacle.missing))
+        elif obstacle.missing and is_waiting:
+            context.history_guard.report_wait(context.founding_wait.describe(obstacle.incomplete, obstacle.missing))
+        else:
+            context.history_guard.report_obstacle(obstacle, lists_differ=self._lists_differ)
+
+    async def _hold_off_elections(self) -> None:
+        """Drop all learners and stay out of elections until a voter that is just dialling this leader has given up.
+
+        Otherwise the others would elect this peer again, every time, before that voter is LOOKING.
+        """
+        self._accept_scope.cancel(reason="a voter has refused this leader")
+        await trio.sleep(self._context.timeouts.dial_window_s + ELECTION_HOLDOFF_S)
+
+
+async def wait_or_raise(event: trio.Event, otherwise: Exception, timeout_s: float) -> None:
+    """Wait up to ``timeout_s`` for ``event``, and raise ``otherwise`` on timeout."""
+    with trio.move_on_after(timeout_s):
+        await event.wait()
+    if not event.is_set():
+        raise otherwise
+    await trio.lowlevel.checkpoint()
