@@ -1,7 +1,7 @@
-"""The server: everything that runs in the process of ``trioquorum serve``, and reads its files.
+"""The server: the tasks, ports and files of ``trioquorum serve``.
 
-``peer/`` is the task tree. It serves clients through ``client_port/``, orders their requests in ``pipeline/``, and
-keeps them in ``storage/``. The decisions are made in the pure packages ``zab`` and ``tree``.
+``peer/`` is the task tree. A client's request arrives in ``client_port/``, is ordered in ``pipeline/``, and becomes
+durable in ``storage/``. The pure packages ``trioquorum.zab`` and ``trioquorum.tree`` make the decisions.
 
-Import nothing here: client commands such as ``ls`` use ``process/``, and must start quickly.
+This file must import nothing, because client commands such as ``ls`` use ``process/``, and must start quickly.
 """

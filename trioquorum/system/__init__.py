@@ -1,4 +1,4 @@
-"""The operating system and the interpreter. Nothing here knows ZooKeeper.
+"""Access to the operating system and the interpreter, without any knowledge of ZooKeeper.
 
-Import nothing here: the pure packages use ``net/framing.py``.
+This file must import nothing, because the pure packages use ``net/framing.py``, and must not load sockets or Trio.
 """

@@ -1,1 +1,1 @@
-"""TLS for client and peer connections: contexts, key stores, and the handshakes of clients."""
+"""TLS for client and peer connections: contexts, key stores, and the checks of certificates."""
