@@ -86,6 +86,7 @@ def test_commands_work_on_zookeeper(tmp_path):
 
     server.start()
     try:
+        server.wait_serving()
         with Client(hosts) as client:
             check_round_trip(run, client, "/app", tmp_path / "config")
         expect(run("deploy", fill(tmp_path / "small", {"A": b"new", "b/c": b""}), "/app", "--prune"))

@@ -799,6 +799,7 @@ async def test_handover_skips_peer_with_hung_disk(writes: bool, autojump_clock: 
             successor = await it.leadership(leader).hand_over()
             assert successor in others
             it.faults[hung].hangs = False
+            await it.ensemble.wait_until(lambda successor=successor: it.ensemble.leader() == successor)
 
 
 async def test_healthy_peers_replace_elected_leader_with_hung_disk(autojump_clock: MockClock) -> None:

@@ -57,7 +57,8 @@ async def test_handover_under_load_keeps_acknowledged_writes(autojump_clock: Moc
             for _ in range(6):
                 await trio.sleep(0.05)
                 before = len(acknowledged)
-                await held[leader].hand_over()
+                successor = await held[leader].hand_over()  # This can return before the old roles have ended.
+                await ensemble.wait_until(lambda successor=successor: ensemble.leader() == successor)
                 leader = await ensemble.wait_serving()
                 await trio.sleep(0.05)
                 assert len(acknowledged) > before
