@@ -22,7 +22,7 @@ RIVALS = ("none", "before", "recreates", "during")
 """The other client changes the same thing between the page's read and its write, or while the write is trapped."""
 
 FAULTS = [*product(("request", "reply"), ("release", "cut", "kill")), ("request", "pause")]
-"""What is held back, and whether it then arrives, is lost with its connection, or is lost with its server.
+"""The delayed message, and whether it then arrives, is lost with its connection, or is lost with its server.
 
 After ``pause``, the request reaches a frozen server, which resumes only when the page has reported an outcome.
 """

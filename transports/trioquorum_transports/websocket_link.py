@@ -3,7 +3,7 @@
 trio-websocket needs several turns of the event loop for each message, so it only opens the connection. After that, its
 sans-I/O library wsproto frames the messages.
 
-Whoever receives a frame also answers the pings before it. A proxy may ping while the link's owner is not receiving, so
+The receiving task also answers the pings before a frame. A proxy may ping while the link's owner is not receiving, so
 each link has a task that then reads in its place. A transport has no nursery, so this is a system task owned by the
 link: it starts with the link and has ended when ``aclose`` returns.
 """

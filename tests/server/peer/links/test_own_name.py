@@ -33,7 +33,7 @@ ANSWERS = {tuple(answer) for each in SITUATIONS.values() for answer in (each.sta
     (PRIVATE, PUBLIC, PUBLIC_V6, LINK_LOCAL),
     (PUBLIC, BEHIND_NAT, VPN, "fd00::1"),
 }
-"""What the system's resolver returns for the own name, in every situation of the rule for gained addresses."""
+"""The system resolver's answers for the own name, in every situation of the rule for gained addresses."""
 
 
 class DnsServer:
