@@ -29,6 +29,7 @@ async def test_successor_leads_without_election(autojump_clock: MockClock) -> No
                 leader = ensemble.leader()
                 assert leader is not None
                 assert await held[leader].hand_over(successor) == successor
+                await ensemble.wait_until(lambda leader=leader: ensemble.leader() != leader)
                 assert await ensemble.wait_serving(1, 2, 3, 4) == successor
                 assert trio.current_time() - began < 0.1
                 await client.set("/a", b"2")

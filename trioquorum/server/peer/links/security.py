@@ -1,6 +1,6 @@
 """The rule that a server listens only where peers must authenticate, if it authenticates any peer or client.
 
-A host that joins as a peer gets all znodes, and may write as any user. So an open peer port defeats every login and ACL.
+Any peer gets all znodes, and may write as any user. So an open peer port defeats every login and ACL.
 A ``zoo.cfg`` with users gets only a warning, because ZooKeeper's servers must be able to join.
 """
 
