@@ -19,26 +19,35 @@ class Machine:
 
 
 DECISIONS = {
-    # The followers' offsets, the absent voters, whether the others are a quorum, whether it agreed earlier, dissenters
-    "all agree": ({2: HOUR, 3: HOUR - SKEW_MS}, set(), True, False, ()),
-    "one disagrees": ({2: HOUR, 3: 0}, set(), True, True, (3,)),
-    "one has not reported yet": ({2: HOUR, 3: None}, set(), True, True, (3,)),
-    "older servers": ({}, set(), True, False, ()),
-    "a step while one is down": ({2: HOUR}, {3}, True, True, ()),
-    "an inherited time while one is down": ({2: HOUR}, {3}, True, False, (3,)),
-    "a step without a quorum": ({}, {2, 3}, False, True, (2, 3)),
+    # The offsets that voters 2 and 3 report, the absent voters, the followers that a quorum needs, whether the time is
+    # the leader's own, and the dissenters. A connected voter without an offset is an older server.
+    "all agree": ({2: HOUR, 3: HOUR - SKEW_MS}, set(), 1, False, ()),
+    "a step that nobody shares": ({2: 0, 3: 0}, set(), 1, True, (2, 3)),
+    "a step of a quorum": ({2: HOUR, 3: 0}, set(), 1, True, ()),
+    "a step of a minority": ({2: HOUR, 3: 0}, set(), 2, True, (3,)),
+    "a needed one has not reported yet": ({2: HOUR, 3: None}, set(), 2, True, (3,)),
+    "a step while one is down": ({2: HOUR}, {3}, 1, True, ()),
+    "an inherited time while one is down": ({2: HOUR}, {3}, 1, False, (3,)),
+    "an inherited time while one disagrees": ({2: HOUR, 3: 0}, set(), 1, False, (3,)),
+    "a step without a quorum": ({}, {2, 3}, 1, True, (2, 3)),
+    "older servers": ({}, set(), 1, False, ()),
+    "an older server and one that disagrees": ({3: 0}, set(), 1, True, (3,)),
+    "an older server, and a step while one is down": ({}, {3}, 1, True, ()),
+    "a quorum by itself, and all disagree": ({2: 0, 3: 0}, set(), 0, True, (2, 3)),
+    "a quorum by itself, and a step while all are down": ({}, {2, 3}, 0, True, ()),
 }
 
 
-@pytest.mark.parametrize(("offsets", "absent", "has_quorum", "agreed", "dissenters"), DECISIONS.values(), ids=DECISIONS)
-def test_leader_whose_wall_clock_is_an_hour_ahead(offsets, absent, has_quorum, agreed, dissenters):
+@pytest.mark.parametrize(("offsets", "absent", "needed", "is_own", "dissenters"), DECISIONS.values(), ids=DECISIONS)
+def test_leader_whose_wall_clock_is_an_hour_ahead(offsets, absent, needed, is_own, dissenters):
     machine = Machine()
     clock = machine.clock
-    clock.reconcile({}, set(), has_quorum=True)
-    if not agreed:
-        clock.end_term()
+    clock.reconcile({}, set(), set(), lambda _: True)
+    clock.end_term()
+    if not is_own:
+        FollowerClock(clock)
     machine.wall_offset = HOUR
-    assert clock.reconcile(offsets, absent, has_quorum=has_quorum) == (not dissenters)
+    assert clock.reconcile(offsets, {2, 3} - absent, absent, lambda it: len(it) >= needed) == (not dissenters)
     assert (clock.dissenters, clock.now_ms()) == (dissenters, 0 if dissenters else HOUR)
     assert ["+3600 s" in line for line in clock.describe()] == [True] * bool(dissenters)
 

@@ -5,8 +5,9 @@ of the leader's wall clock may move it. Each voter therefore keeps the ensemble'
 monotonic clock. A follower copies it from its leader, and a leader continues it.
 
 The time must still follow a correction of the clocks. So the leader returns to its wall clock when the other voters'
-wall clocks agree with it. A stopped voter has no say, unless the leader has disagreed since the start of its term. In
-that case the stopped voter may be the former leader, whose time is being continued.
+wall clocks agree with it. If the time came from its own wall clock, which has since stepped, a quorum that agrees is
+enough. A time that it has taken over needs all voters, because a stopped or disagreeing one may be the former leader,
+whose clock was right. If that clock was wrong, the time stays wrong until that server runs with a corrected clock.
 
 ``peer/leader/clock_monitor.py`` drives the leader's side, and ``pipeline/learner_effects.py`` the follower's.
 
@@ -40,7 +41,7 @@ class EnsembleClock:
         """The voters that keep this leader from returning to its wall clock."""
         self._monotonic_s = monotonic_s
         self._wall_offset = 0  # at the last reading of the wall clock
-        self._has_agreed = False  # the wall clock has agreed with the ensemble's time during this term
+        self._is_own_time = False  # the ensemble's time came from this peer's wall clock, and not from another leader
 
     def monotonic_ms(self) -> int:
         """Return the time on the clock to which all offsets refer."""
@@ -60,24 +61,37 @@ class EnsembleClock:
         return 0 if self.offset is None or _agree(self.offset, self._wall_offset) else self._wall_offset - self.offset
 
     def end_term(self) -> None:
-        """Forget what this peer knew as a leader, except for the ensemble's time."""
-        self.dissenters, self._has_agreed = (), False
+        """Forget the voters that disagreed with this leader."""
+        self.dissenters = ()
 
-    def reconcile(self, offsets: Mapping[int, int | None], absent: AbstractSet[int], *, has_quorum: bool) -> bool:
+    def follow(self) -> None:
+        """Record that the ensemble's time comes from another leader from now on."""
+        self._is_own_time = False
+
+    def reconcile(
+        self,
+        offsets: Mapping[int, int | None],
+        connected: AbstractSet[int],
+        absent: AbstractSet[int],
+        completes_quorum: Callable[[AbstractSet[int]], bool],
+    ) -> bool:
         """As the leader, return to the wall clock if that is allowed. Return True if the ensemble's time has jumped.
 
-        ``offsets`` has the wall clock of each connected voter that reports one, or None until its first report.
-        ``absent`` are the voters that are not connected. ``has_quorum`` means that the others form a quorum.
+        ``connected`` and ``absent`` are the other voters. ``offsets`` has the wall clock of each connected one that
+        reports it, or None until its first report. ``completes_quorum`` tests if voters form a quorum with this leader.
         """
         self.now_ms()
         is_jump = bool(self.ahead_ms)
-        dissenters = {sid for sid, offset in offsets.items() if offset is None or not _agree(offset, self._wall_offset)}
-        if not (self._has_agreed and has_quorum):
+        agreeing = {sid for sid, offset in offsets.items() if offset is not None and _agree(offset, self._wall_offset)}
+        dissenters = offsets.keys() - agreeing
+        if not (self._is_own_time and completes_quorum(connected)):
             dissenters |= absent
+        elif agreeing and completes_quorum(agreeing):
+            dissenters.clear()
         self.dissenters = tuple(sorted(dissenters)) if is_jump else ()
         if self.dissenters:
             return False
-        self.offset, self._has_agreed = self._wall_offset, True
+        self.offset, self._is_own_time = self._wall_offset, True
         return is_jump
 
     def describe(self) -> Iterator[str]:
@@ -123,6 +137,7 @@ class FollowerClock:
         self._clock = clock
         self._link = ClockLink(clock)
         self._owes_reply = False
+        clock.follow()
 
     def receive(self, reading: ClockReading) -> ClockReading | None:
         """Keep the leader's time, and return the reply if it is due at once."""

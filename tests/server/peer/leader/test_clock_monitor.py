@@ -104,6 +104,30 @@ async def test_step_of_all_running_clocks_is_adopted_at_once(autojump_clock, pee
         assert events_of(ensemble, ClockDisagrees) == []
 
 
+async def one_follower_misses_it(ensemble, by_s):
+    step(ensemble, by_s, *ensemble.peers.keys() - {1})
+
+
+async def it_happens_between_two_terms_of_the_leader(ensemble, by_s):
+    followers = range(1, len(ensemble.peers))
+    await ensemble.stop(*followers)
+    await trio.sleep(30)
+    step(ensemble, by_s, *ensemble.peers)
+    await ensemble.start(*followers[1:])
+
+
+CORRECTIONS = list(product([one_follower_misses_it, it_happens_between_two_terms_of_the_leader], [HOUR_S, -HOUR_S]))
+
+
+@pytest.mark.parametrize("peers", [3, 5])
+@pytest.mark.parametrize(("way", "by_s"), CORRECTIONS)
+async def test_minority_does_not_postpone_a_correction_of_the_leaders_own_time(autojump_clock, way, by_s, peers):
+    async with open_led_by_last(peers) as ensemble:
+        await way(ensemble, by_s)
+        await trio.sleep(10)
+        assert await error_s(ensemble) == by_s
+
+
 async def test_former_leaders_time_continues_until_that_server_returns_and_agrees(autojump_clock):
     async with open_led_by_last() as ensemble:
         step(ensemble, HOUR_S, 1, 2)

@@ -23,11 +23,12 @@ class ClockMonitor:
     def compare(self) -> None:
         """Return to the wall clock if the other voters allow it."""
         context, config = self._context, self._context.members.committed
-        others = config.voters - {context.config.my_id}
+        my_id = context.config.my_id
+        others = config.voters - {my_id}
         connected = {sid: it.clock for sid, it in self._port.handlers.items() if it.synced and sid in others}
         offsets = {sid: link.offset for sid, link in connected.items() if link is not None}
         absent = others - connected.keys()
-        if context.clock.reconcile(offsets, absent, has_quorum=config.contains_quorum(config.voters - absent)):
+        if context.clock.reconcile(offsets, connected.keys(), absent, lambda it: config.contains_quorum({my_id, *it})):
             self._on_change()
 
     def on_heartbeat(self) -> None:
