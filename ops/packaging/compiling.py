@@ -45,6 +45,7 @@ MODULES: Final = (
     "trioquorum/server/pipeline/leader.py",
     "trioquorum/server/pipeline/learner.py",
     "trioquorum/server/pipeline/local_sessions.py",
+    "trioquorum/server/pipeline/pacing.py",
     "trioquorum/server/pipeline/parked_service.py",
     "trioquorum/server/pipeline/read_only.py",
     "trioquorum/server/pipeline/reads.py",

@@ -288,7 +288,7 @@ class LongTxn:
         finally:
             watches.batches = None
         if not is_complete:
-            watches.events = 0
+            watches.end_slice()
             return False
         tree, zxid = self._tree, self.txn.header.zxid
         if zxid > tree.last_zxid:

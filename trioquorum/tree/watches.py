@@ -382,13 +382,15 @@ class WatchTables:
     ``created``, ``deleted`` and ``changed`` take the ACL that decides which clients may be notified.
     """
 
-    __slots__ = ("_merging", "batches", "child", "data", "events", "merged")
+    __slots__ = ("_merging", "batches", "child", "data", "events", "merged", "past_events")
 
     def __init__(self) -> None:
         self.data = WatchTable()
         self.child = WatchTable()
         self.events = 0
-        """The work for watches since applying last paused, counted in events. The code that pauses resets it."""
+        """The work for watches since applying last paused, counted in events. ``end_slice`` resets it."""
+        self.past_events = 0
+        """The sum of ``events`` over all slices that have ended."""
         self.batches: list[EventBatch] | None = None
         """While this is a list, events are added to it instead of being sent. ``LongTxn`` sets it during its slices."""
         self.merged: MergedEvents | None = None
@@ -507,6 +509,11 @@ class WatchTables:
         else:
             batches.append(EventBatch(watchers, acl, event_frame(event, path, zxid)))
         self.events += len(watchers)
+
+    def end_slice(self) -> None:
+        """Begin a new count of ``events``, because applying pauses."""
+        self.past_events += self.events
+        self.events = 0
 
     def begin_merging(self) -> None:
         """Merge consecutive events that have the same watchers, until ``end_merging``. These calls may be nested."""

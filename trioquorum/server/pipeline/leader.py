@@ -5,7 +5,7 @@ here. A write passes through these methods:
 
 1. ``submit`` (local clients) or ``submit_forwarded`` (clients of learners): ``tree/prep.py`` validates it against the
    tree and all outstanding proposals, and creates a transaction with the next zxid. A failed write becomes a
-   transaction too.
+   transaction too. While a learner is busy with watch events, ``pipeline/pacing.py`` may hold the write first.
 2. ``_propose``, once per batch: each transaction is encoded once, and the same bytes go to the followers as PROPOSAL
    and into the local log.
 3. ``ack``: a follower, or the local log through ``logged``, has flushed up to a zxid. ``zab/leader.py`` decides what
@@ -32,10 +32,11 @@ from functools import partial
 from typing import Final, Protocol
 
 from trioquorum.errors import Code, RequestFailed
-from trioquorum.events import Committed, Events, Proposed, SessionExpired
+from trioquorum.events import Committed, Events, LogRateLimiter, Proposed, SessionExpired, WritesPaced
 from trioquorum.server.metrics.backups import is_backup
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.server.pipeline.options import ServiceOptions
+from trioquorum.server.pipeline.pacing import WritePacer
 from trioquorum.server.pipeline.reads import READ_HANDLERS, ReplyBody
 from trioquorum.server.pipeline.service import Service
 from trioquorum.server.pipeline.slices import LONG_TXN_TYPES, Slices
@@ -105,6 +106,8 @@ class LeaderService(Service):
         too_long = partial(self._size_reporter, what="a multi", limit_bytes=prepares.txn_bytes_max)
         self._prep = Prep(db.tree, self.tracker, prepares, members, quotas, too_long)
         self.preparing = Slices()  # a very large write, and the writes queued after it
+        self.pacer = WritePacer(options.limits.log_queue_bytes_max)
+        self._pacing_rate_limiter = LogRateLimiter(options.clock)
         self.machine = machine
         self._synced = synced
         self._on_reconfig = on_reconfig
@@ -155,6 +158,32 @@ class LeaderService(Service):
     # Writes
 
     def submit(self, request: WriteRequest) -> None:
+        """Prepare a write now, or when the pacer releases it.
+
+        The start and the end of a session are never held. Nor are the server's own writes, which have no session.
+        """
+        if self.pacer.is_active and request.session:
+            if request.op == _CREATE_SESSION or request.op == _CLOSE_SESSION:
+                self._release_session(request.session)
+            elif self.pacer.hold(request, self.last_proposed):
+                if self._pacing_rate_limiter.is_due():
+                    self.events.emit(WritesPaced(learner=self.pacer.slowest))
+                return
+        self._prepare(request)
+
+    def _release_session(self, session: int) -> None:
+        """Prepare the writes of a session that the pacer holds, because its next request must follow them."""
+        if self.pacer.is_active:
+            for request in self.pacer.take_session(session):
+                self._prepare(request)
+
+    def _release_paced(self) -> None:
+        """Prepare the held writes that the learners accept now. A write that is still being prepared has to count."""
+        self.pacer.advance(self.read_clock())
+        while not self.preparing.busy and (request := self.pacer.take_next(self.last_proposed)) is not None:
+            self._prepare(request)
+
+    def _prepare(self, request: WriteRequest) -> None:
         """Assign a zxid to a write and add it to the batch; failures are transactions too (client-protocol §8.1).
 
         Writes are dropped when the role is about to end, because the epoch's zxids are ``exhausted`` (ZOOKEEPER-1277)
@@ -165,7 +194,7 @@ class LeaderService(Service):
         As in ZooKeeper, a session can be created or closed through any peer.
         """
         if self.preparing.busy:
-            self.preparing.in_order(partial(self.submit, request))
+            self.preparing.in_order(partial(self._prepare, request))
             return
         if self.exhausted or not self.machine.accepts_proposals:
             return
@@ -242,6 +271,8 @@ class LeaderService(Service):
 
         The proposal would have to wait for the log anyway, here and at the followers, and the cost is mostly per batch.
         """
+        if self.pacer.is_active:
+            self._release_paced()
         nowait = self._log.nowait
         if nowait is None or not nowait.in_flight or len(self._batch) >= BATCH_TXNS_MAX:
             self._propose()
@@ -429,6 +460,7 @@ class LeaderService(Service):
         if not self.syncs_wait:
             return False
         client.renews_lease |= payload[8:] == RENEWAL
+        self._release_session(client.session)
         self._syncs.append(partial(self.finish_sync, client, xid, payload))
         self.begin_sync(self.machine.my_id)
         return True
@@ -441,6 +473,7 @@ class LeaderService(Service):
 
     def submit_forwarded_sync(self, sid: int, owner: object, session: int, cxid: int, body: bytes) -> None:
         """Start a sync that learner ``sid`` has forwarded; ``owner`` identifies that learner as a session owner."""
+        self._release_session(session)
         receipt: bytes | None = None
         if body == RENEWAL and self._refresh_session(session, owner):
             receipt = encode_receipt(session, cxid, self.tracker.timeout_ms(session))
@@ -509,13 +542,18 @@ class LeaderService(Service):
 
     def revalidate(self, session: int, timeout_ms: int, owner: object) -> bool:
         """Return whether a session is valid; if so, move it to ``owner`` and close any superseded local connection."""
-        self.preparing.finish()  # The caller relies on all earlier writes having been prepared.
+        self._finish_writes(session)
         if not self.tracker.reconnect(session, self._now_ms(), timeout_ms):
             return False
         self.tracker.set_owner(session, owner)
         if owner != self.options.server_id:
             self.supersede(session)
         return True
+
+    def _finish_writes(self, session: int) -> None:
+        """Give a zxid to all earlier writes of a reconnecting session, so that its fence covers them."""
+        self._release_session(session)
+        self.preparing.finish()
 
     def report_move(self, session: int, sid: int) -> Barrier:
         """Report that a valid session has reconnected through peer ``sid``, and return its client's barrier."""
@@ -544,7 +582,7 @@ class LeaderService(Service):
 
     def validate(self, client: ClientState) -> None:
         if self.local is not None and self.local.renew(client):
-            self.preparing.finish()
+            self._finish_writes(client.session)
             barrier = Barrier(0, self.last_proposed)  # The last write of a local session is not recorded.
             self.answer_connect(client, valid=True, fence=self.last_proposed, barrier=barrier)
         else:

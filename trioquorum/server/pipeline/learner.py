@@ -34,6 +34,7 @@ from trioquorum.events import Events
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.server.pipeline.observer_feed import ObserverFeed, RevalidationCallback, SyncCallback
 from trioquorum.server.pipeline.options import ServiceOptions
+from trioquorum.server.pipeline.pacing import PaceMeter
 from trioquorum.server.pipeline.service import Service
 from trioquorum.server.pipeline.stats import ServerStats
 from trioquorum.server.storage.database import Database
@@ -50,6 +51,7 @@ from trioquorum.wire.quorum import (
     QuorumPacket,
     decode_packets,
     decode_request,
+    encode_pace,
     encode_request,
     encode_revalidate,
 )
@@ -103,6 +105,7 @@ class LearnerService(Service):
         self._forward: list[QuorumPacket] = []
         self._syncs: deque[SyncCallback] = deque()
         self._validating: deque[tuple[int, RevalidationCallback]] = deque()
+        self._pace_meter = PaceMeter(self.tree.slice_events)
         self.audit_missed_commits()
 
     def submit(self, request: WriteRequest) -> None:
@@ -208,11 +211,13 @@ class LearnerService(Service):
         """Apply committed (zxid, payload) records in order; with ``designated``, the single record is a reconfig."""
         self.read_clock()
         self.stats.learner_commits += len(records)
-        watches = self.tree.watches
+        watches, meter = self.tree.watches, self._pace_meter
         watches.begin_merging()
         try:
             for _, payload in records:
                 self.apply(decode_txn(payload))
+                if watches.past_events + watches.events >= meter.due_events:
+                    self._report_pace()  # The leader keeps proposing, so this cannot wait for the remaining records.
         finally:
             watches.end_merging()
         if self.feed is not None:
@@ -228,7 +233,22 @@ class LearnerService(Service):
         if self.feed is not None:
             self.feed.closed(session)
 
+    def _report_pace(self) -> None:
+        """Tell the leader how far it may propose, if watch events keep this peer busy (``pipeline/pacing.py``)."""
+        watches = self.tree.watches
+        events = watches.past_events + watches.events
+        limit = self._pace_meter.measure(self.tree.last_zxid, events, self.options.clock())
+        if limit is not None:
+            self.send_pace(self.options.server_id, limit)
+
+    def send_pace(self, sid: int, zxid: int) -> None:
+        """Send the limit of this peer or of one of its observers at once, unless the master is a ZooKeeper server."""
+        if self.may_have_successor is None:
+            self._send([encode_pace(sid, zxid)])
+
     def pass_on(self) -> None:
+        if self._pace_meter.window:
+            self._report_pace()
         if self._forward:
             self._send(self._forward)
             self._forward, self._has_empty_write = [], False

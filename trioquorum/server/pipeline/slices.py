@@ -217,7 +217,7 @@ class SlicedApply(Slices):
         return True
 
     def _defer_commit(self, txn: Txn) -> None:
-        """Queue a commit. A follower keeps acknowledging while it lags, so only blocking slows down its leader."""
+        """Queue a commit. If the queue is full, block the event loop, so that no further commit is received."""
         self._deferred_commits += 1
         self._deferred.append(partial(self._apply_deferred, txn))
         while self._deferred_commits > self._commits_max and not self._in_slice:
@@ -258,8 +258,9 @@ class SlicedApply(Slices):
     def _reset_events(self) -> bool:
         """The step of ``pause``: the first call ends the slice, and the second one finishes the pause."""
         watches = self._applier.tree.watches
-        events, watches.events = watches.events, 0
+        events = watches.events
         if events:
+            watches.end_slice()
             self._limit_lag()
         return not events
 

@@ -436,6 +436,10 @@ class Leading:
         barrier = service.report_move(session, handler.sid) if valid else NO_BARRIER
         handler.reconnects.answer(session, valid=valid, fence=service.last_proposed, barrier=barrier)
 
+    def set_pace(self, sid: int, zxid: int) -> None:
+        """Hold the writes beyond ``zxid``, because learner ``sid`` is busy with watch events."""
+        self.service.pacer.set_limit(sid, zxid, self.service.read_clock())
+
     def forget(self, sid: int) -> None:
         """Unregister a disconnected learner."""
         self._learner_sync.limit_request_size()

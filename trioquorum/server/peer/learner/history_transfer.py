@@ -143,6 +143,9 @@ class HistorySource:
     def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Ignore the request: a history source serves no clients."""
 
+    def set_pace(self, sid: int, zxid: int) -> None:
+        """Ignore the limit: a history source proposes nothing."""
+
     def forget(self, sid: int) -> None:
         """End the transfer when the receiver disconnects."""
         self._disconnected.set()

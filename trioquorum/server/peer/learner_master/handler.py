@@ -63,6 +63,7 @@ from trioquorum.wire.quorum import (
     decode_capacity,
     decode_delay_ms,
     decode_learner_info,
+    decode_pace_sender,
     decode_packets,
     decode_revalidate,
     decode_touched,
@@ -415,6 +416,8 @@ class LearnerHandler:
             self.has_capacity = decode_capacity(data)
         elif packet.type == PacketType.REVALIDATE:
             master.revalidate(self, *decode_revalidate(data))
+        elif packet.type == PacketType.PACE:
+            master.set_pace(decode_pace_sender(data), packet.zxid)
 
 
 class LearnerPort:
@@ -544,6 +547,9 @@ class LearnerMaster(Protocol):
 
     def revalidate(self, handler: LearnerHandler, session: int, timeout_ms: int) -> None:
         """Reply to a learner whether the session of a reconnecting client is valid."""
+
+    def set_pace(self, sid: int, zxid: int) -> None:
+        """Handle the report that learner ``sid`` accepts proposals only up to ``zxid``."""
 
     def forget(self, sid: int) -> None:
         """Unregister a disconnected learner."""

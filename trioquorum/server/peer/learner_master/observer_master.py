@@ -157,6 +157,10 @@ class ObserverMaster:
         """Forward an observer's session revalidation to the leader."""
         self.feed.revalidate(partial(handler.reconnects.answer, session), handler.owner, session, timeout_ms)
 
+    def set_pace(self, sid: int, zxid: int) -> None:
+        """Forward an observer's limit to the leader."""
+        self.service.send_pace(sid, zxid)
+
     def forget(self, sid: int) -> None:
         """Unregister a disconnected observer."""
         self.feed.forget(sid)
