@@ -38,9 +38,9 @@ def deploy(
     Each file becomes a znode with the same bytes. The value of a directory's own znode is in its file .value, or else
     is empty. All other names that begin with a dot are skipped. In a name, %XX stands for one byte, as in a URL.
 
-    Existing znodes keep their ACLs, and new ones get their parent's. --prune never deletes ephemeral znodes,
-    locks, leases or /zookeeper. If another client changes a znode that the deploy writes, nothing is changed, and the
-    exit code is 7. After an interruption of --in-steps, repeat the command.
+    Existing znodes keep their ACLs, and new ones get their parent's. --prune never deletes ephemeral znodes, held
+    locks, leases or /zookeeper, but can delete an idle lock's empty znode. If another client changes a znode that the
+    deploy writes, nothing is changed, and the exit code is 7. After an interruption of --in-steps, repeat the command.
     """
 
     async def run(context: CommandContext) -> None:
