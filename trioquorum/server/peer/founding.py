@@ -14,6 +14,9 @@ import trio
 from trioquorum.config import ServerConfig
 from trioquorum.events import Events, FoundingWaitLimited, VotersWithoutData
 
+BOOTSTRAP_WAIT_S_MAX: Final = 2.0
+"""Empty or restored servers always wait one tick, at most this long, for all members to show their data and lists."""
+
 _DATE_MS_MAX: Final = 32_000_000_000_000
 """The latest time that a message shows, in the year 2984. Some platforms cannot format a later one."""
 

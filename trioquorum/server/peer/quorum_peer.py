@@ -33,7 +33,6 @@ from trioquorum.server.peer.election.driver import ElectionDriver, HistoryExchan
 from trioquorum.server.peer.election.link_monitor import PROBE_INTERVAL_TICKS
 from trioquorum.server.peer.election.mesh import ElectionMesh
 from trioquorum.server.peer.latent_problems import ProblemMonitor
-from trioquorum.server.peer.leader.discovery import BOOTSTRAP_WAIT_S_MAX
 from trioquorum.server.peer.leader.leading import Leading
 from trioquorum.server.peer.leader.standalone import run_standalone
 from trioquorum.server.peer.learner.following import Following
@@ -147,25 +146,11 @@ class QuorumPeer:
                 outcome.term_began_at = trio.current_time()
                 await Leading(context, elections, outcome).run()
             case ServerState.FOLLOWING:
-                if not (vote.zxid or vote.peer_epoch):
-                    role.start_soon(self._report_founding_wait, elections, name="founding wait")
                 if self._problems is not None:
                     role.start_soon(self._problems.watch_quorum_port, name="quorum port")
                 await self._follow(elections, outcome, vote, observer=False)
             case ServerState.OBSERVING:
                 await self._follow(elections, outcome, vote, observer=True)
-
-    async def _report_founding_wait(self, elections: ElectionDriver) -> None:
-        """Report the absent voters for which this follower's empty leader is waiting, until this peer has an epoch."""
-        context = self._context
-        while True:
-            await trio.sleep(min(context.timeouts.tick_s, BOOTSTRAP_WAIT_S_MAX))
-            if context.history_guard.epoch or not context.db.untouched:
-                return
-            voters, running = context.members.committed.voters, {context.config.my_id, *elections.mesh.linked()}
-            if voters - running and not context.founding_wait.poll():
-                empty, missing = tuple(sorted(voters & running)), tuple(sorted(voters - running))
-                context.history_guard.report_wait(context.founding_wait.describe(empty, missing))
 
     async def _drain_log(self) -> None:
         """Finish all writes in flight, since the next vote covers the whole log, committed or not (ZOOKEEPER-2845)."""

@@ -10,7 +10,7 @@ from tests.server.peer.leadership import leaderships
 from trioquorum.errors import NotHandedOver, TrioquorumError
 from trioquorum.events import Elected, Event, StateChanged
 from trioquorum.server.peer.learner_master.handler import LearnerHandler
-from trioquorum.testing import open_ensemble
+from trioquorum.testing import open_ensemble, seeded
 from trioquorum.wire.quorum import PacketType
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -29,11 +29,21 @@ async def test_successor_leads_without_election(autojump_clock: MockClock) -> No
                 leader = ensemble.leader()
                 assert leader is not None
                 assert await held[leader].hand_over(successor) == successor
-                await ensemble.wait_until(lambda leader=leader: ensemble.leader() != leader)
                 assert await ensemble.wait_serving(1, 2, 3, 4) == successor
                 assert trio.current_time() - began < 0.1
                 await client.set("/a", b"2")
     assert elected == []
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_wait_serving_after_handover_in_new_ensemble_returns_successor(seed: int) -> None:
+    async def hand_over() -> None:
+        async with open_ensemble(MemoryNetwork(), peers=3) as ensemble:
+            leader = await ensemble.wait_serving()
+            successor = await ensemble.peers[leader].leadership.hand_over()
+            assert await ensemble.wait_serving() == successor
+
+    seeded.run(seed, hand_over)
 
 
 @pytest.mark.slow
@@ -58,8 +68,7 @@ async def test_handover_under_load_keeps_acknowledged_writes(autojump_clock: Moc
             for _ in range(6):
                 await trio.sleep(0.05)
                 before = len(acknowledged)
-                successor = await held[leader].hand_over()  # This can return before the old roles have ended.
-                await ensemble.wait_until(lambda successor=successor: ensemble.leader() == successor)
+                await held[leader].hand_over()
                 leader = await ensemble.wait_serving()
                 await trio.sleep(0.05)
                 assert len(acknowledged) > before

@@ -22,7 +22,7 @@ from trioquorum.events import PhaseChanged
 from trioquorum.server.metrics.backups import is_backup
 from trioquorum.server.peer.context import PeerContext
 from trioquorum.server.peer.election.driver import ElectionDriver
-from trioquorum.server.peer.founding import describe_observer_wait
+from trioquorum.server.peer.founding import BOOTSTRAP_WAIT_S_MAX, describe_observer_wait
 from trioquorum.server.peer.role_failures import advise_on_blocked_port
 from trioquorum.wire.zxid import epoch_start_zxid
 from trioquorum.zab.handshake import EpochAgreement, Obstacle
@@ -32,9 +32,6 @@ from trioquorum.zab.standing import awaited_observers, is_proven
 
 ELECTION_HOLDOFF_S: Final = 1.5
 """Covers the longest pause that a peer makes between two roles."""
-
-BOOTSTRAP_WAIT_S_MAX: Final = 2.0
-"""Empty or restored servers always wait one tick, at most this long, for all members to show their data and lists."""
 
 
 class LeaderDiscovery:

@@ -32,6 +32,7 @@ from trioquorum.events import Established, FrameDropped, LinkDown, LinkUp, Phase
 from trioquorum.server.peer.clients.slices import run_slices
 from trioquorum.server.peer.context import FINAL_REPLY_GRACE_S, PeerContext
 from trioquorum.server.peer.election.driver import ElectionDriver
+from trioquorum.server.peer.founding import BOOTSTRAP_WAIT_S_MAX
 from trioquorum.server.peer.learner_master.history_sender import PROGRESS_INTERVAL_S, TXNS_PER_CHECKPOINT
 from trioquorum.server.peer.learner_master.observer_master import ObserverMaster
 from trioquorum.server.peer.links.java import JavaLink, wrap_master_link
@@ -109,6 +110,7 @@ class Following:
         self._outcome = outcome
         self._leader = self._master = vote.leader
         self._elected_at = vote.zxid
+        self._is_leader_empty = not (vote.zxid or vote.peer_epoch)
         self._is_leader_outdated = (vote.peer_epoch, vote.zxid) < (context.history_guard.epoch, context.db.last_zxid)
         self._last_promise_was_void = vote.peer_epoch < context.epochs.accepted
         self._observer = observer
@@ -188,6 +190,8 @@ class Following:
         """Join the master, starting with its ``first`` frame, and follow it until a task fails."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._outbox.send_to, link, name="send to leader")
+            if self._is_leader_empty and not self._observer:
+                nursery.start_soon(self._report_founding_wait, name="founding wait")
             service = await self._join(link, first)
             guard, config = self._context.history_guard, self._machine.leader_config
             nursery.start_soon(guard.record_progress, self._machine.epoch, config, name="origin file")
@@ -208,6 +212,18 @@ class Following:
                 nursery.start_soon(self._expire_local, service, name="local sessions")
             with guard.watching_digest():
                 await self._follow(link, service)
+
+    async def _report_founding_wait(self) -> None:
+        """Report the absent voters for which this follower's empty leader is waiting, until this peer has an epoch."""
+        context, mesh = self._context, self._elections.mesh
+        while True:
+            await trio.sleep(min(context.timeouts.tick_s, BOOTSTRAP_WAIT_S_MAX))
+            if context.history_guard.epoch or not context.db.untouched:
+                return
+            voters, running = context.members.committed.voters, {context.config.my_id, *mesh.linked()}
+            if voters - running and not context.founding_wait.poll():
+                empty, missing = tuple(sorted(voters & running)), tuple(sorted(voters - running))
+                context.history_guard.report_wait(context.founding_wait.describe(empty, missing))
 
     async def _dial_while_elected(self) -> tuple[Link, bytes]:
         """Run ``_dial`` until the leader steps down, so that all its voters take part in the next election (§5.4).
