@@ -1,12 +1,16 @@
 """A cache shows all changes of a transaction or none, and still advances under a constant writer."""
 
+import signal
+import threading
 from itertools import count
 
 import pytest
 import trio
 
 from tests.client.traffic import open_clients
+from trioquorum.client import blocking
 from trioquorum.client.recipes import TreeCache
+from trioquorum.testing import ZooKeeper
 from trioquorum.testing.seeded import run
 
 PATHS = ["/t/a", "/t/b", "/t/b/c", "/t/b/c/d", "/t/b/c/d/e", "/t/b/c/d/e/f"]
@@ -66,3 +70,27 @@ def test_cache_starts_and_advances_under_a_constant_writer():
             tasks.cancel_scope.cancel()
 
     run(0, main)
+
+
+@pytest.mark.realtime
+def test_signal_handler_that_interrupts_a_read_does_not_block_the_client(monkeypatch):
+    def get_with_signal(*arguments, get=TreeCache.get):
+        monkeypatch.undo()
+        signal.raise_signal(signal.SIGUSR1)
+        return get(*arguments)
+
+    def on_signal(*_):
+        client.create("/t")
+        assert changed.wait(30), "the client's thread waits for the interrupted read"
+
+    changed, previous = threading.Event(), signal.signal(signal.SIGUSR1, on_signal)
+    try:
+        with (
+            ZooKeeper() as server,
+            blocking.Client(server.hosts) as client,
+            blocking.TreeCache(client, "/t", on_change=lambda *_: changed.set()) as cache,
+        ):
+            monkeypatch.setattr(TreeCache, "get", get_with_signal)
+            assert cache.get("/t") is not None
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
