@@ -1,10 +1,13 @@
 """The requests of puts, and of takes from a short queue."""
 
+from collections import Counter
+
 import pytest
 import trio
 
 from tests.client.request_counts import play
 from trioquorum.client.recipes import Queue
+from trioquorum.client.recipes.queue_puts import PUTS_BEFORE_REUSE
 from trioquorum.wire.records import Op
 
 JOBS = 10
@@ -14,11 +17,44 @@ async def list_receipts(client):
     return [name for name in await client.get_children("/q") if name.endswith("-put")]
 
 
+async def put_series(queue):
+    """Put entries until the client keeps a receipt, and return their number."""
+    for _ in range(PUTS_BEFORE_REUSE + 1):
+        await queue.put(b"job")
+    return PUTS_BEFORE_REUSE + 1
+
+
+@pytest.mark.parametrize("puts", [1, 5])
+def test_worker_that_dies_soon_after_a_few_puts_leaves_no_receipt(puts):
+    async def scenario(scene):
+        async with scene.client("worker") as worker, scene.client() as client:
+            for _ in range(puts):
+                await Queue(worker, "/q").put(b"job")
+            await trio.sleep(0.005)
+            scene.cut("worker")
+            await trio.sleep(1)
+            assert await list_receipts(client) == []
+
+    play(scenario)
+
+
+def test_put_that_reuses_a_receipt_and_loses_its_reply_adds_one_entry():
+    async def scenario(scene):
+        async with scene.client() as client:
+            size = await put_series(queue := Queue(client, "/q"))
+            scene.lose_reply("client", 1)
+            await queue.put(b"job")
+            await trio.sleep(1)
+            assert (await queue.size(), await list_receipts(client)) == (size + 1, [])
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("producers", [1, 3])
-def test_put_is_one_request_as_with_kazoo(producers):
+def test_put_in_a_series_is_one_request_as_with_kazoo(producers):
     async def scenario(scene):
         async def produce():
-            for _ in range(JOBS):
+            for _ in range(2 * JOBS):
                 await Queue(client, "/q").put(b"job")
 
         async with scene.client() as client:
@@ -26,9 +62,10 @@ def test_put_is_one_request_as_with_kazoo(producers):
             async with scene.counting() as requests, trio.open_nursery() as tasks:
                 for _ in range(producers):
                     tasks.start_soon(produce)
-            assert [each.op for each in requests] == [Op.MULTI] * JOBS * producers + [Op.DELETE] * producers
+            ops = Counter(each.op for each in requests)
+            assert ops == {Op.MULTI: 2 * JOBS * producers, Op.DELETE: PUTS_BEFORE_REUSE + producers}
             assert await list_receipts(client) == []
-            assert await Queue(client, "/q").size() == JOBS * producers
+            assert await Queue(client, "/q").size() == 2 * JOBS * producers
 
     play(scenario)
 
@@ -36,7 +73,7 @@ def test_put_is_one_request_as_with_kazoo(producers):
 def test_close_deletes_the_receipt_without_waiting_for_another_put():
     async def scenario(scene):
         async with scene.client() as client:
-            await Queue(client, "/q").put(b"job")
+            await put_series(Queue(client, "/q"))
             began = trio.current_time()
         assert trio.current_time() - began < 0.1  # virtual time
         async with scene.client() as client:
@@ -49,12 +86,12 @@ def test_close_deletes_the_receipt_without_waiting_for_another_put():
 def test_put_adds_its_entry_although_the_spare_receipt_was_damaged(damage):
     async def scenario(scene):
         async with scene.client() as client:
-            await (queue := Queue(client, "/q")).put(b"first")
+            size = await put_series(queue := Queue(client, "/q"))
             (name,) = await list_receipts(client)
             await (client.delete(f"/q/{name}") if damage == "deleted" else client.set(f"/q/{name}", b""))
             await queue.put(b"second")
             await trio.sleep(1)
-            assert (await queue.size(), await list_receipts(client)) == (2, [])
+            assert (await queue.size(), await list_receipts(client)) == (size + 1, [])
 
     play(scenario)
 

@@ -3,7 +3,10 @@
 After a lost reply, the entries cannot show whether the request was executed, because a consumer may have deleted them.
 So the same transaction also creates a *receipt*, a znode beside the entries, or increments the version of one that an
 earlier put has left. A retry fails at that operation if the first attempt succeeded. Receipts are persistent,
-because a put outlasts its session, and they are deleted when the client has stopped putting.
+because a put outlasts its session.
+
+A process that exits without closing its client, as a forked worker does, leaves its receipts behind. So a put deletes
+its receipt at once, unless it continues a series of puts. The receipts of a series are deleted when it has ended.
 """
 
 from __future__ import annotations
@@ -22,6 +25,9 @@ from trioquorum.errors import Code, RequestFailed, TransactionFailed
 
 RECEIPT_IDLE_S: Final = 0.25
 """A client deletes its receipts for a queue after one or two such intervals without a put."""
+
+PUTS_BEFORE_REUSE: Final = 10
+"""The number of puts at the start of a series that do not keep their receipts."""
 
 _UNUSABLE_RECEIPT: Final = (Code.NONODE, Code.BADVERSION, Code.NOAUTH)
 
@@ -102,6 +108,7 @@ class _SpareReceipts:
     def __init__(self) -> None:
         self._receipts: list[_Receipt] = []
         self._was_used = False
+        self._puts = 0
 
     @staticmethod
     def _key(client: Client, path: str) -> str:
@@ -115,13 +122,17 @@ class _SpareReceipts:
 
     @classmethod
     def keep(cls, client: Client, path: str, receipt: _Receipt) -> None:
-        """Keep the receipt of a finished put for the next one."""
+        """Keep the receipt of a finished put for the next one, or delete it if the series is still short."""
         session, key = client.shared_session, cls._key(client, path)
         if (spare := session.recipe_state.get(key)) is None:
             spare = session.recipe_state[key] = cls()
             session.lifecycle.release_soon(partial(spare._remove_when_idle, client, path))
-        spare._receipts.append(receipt)
         spare._was_used = True
+        spare._puts += 1
+        if spare._puts > PUTS_BEFORE_REUSE:
+            spare._receipts.append(receipt)
+        else:
+            session.lifecycle.release_soon(partial(_remove_receipt, client, path, receipt.name))
 
     async def _remove_when_idle(self, client: Client, path: str) -> None:
         closing = client.shared_session.lifecycle.close_began
