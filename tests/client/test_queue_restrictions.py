@@ -105,6 +105,25 @@ def test_queue_at_the_hard_quota_of_its_entries_drains_without_a_limit(limit):
     play(scenario)
 
 
+@pytest.mark.parametrize("limit", [None, 3])
+def test_queue_that_producers_have_filled_to_its_hard_quota_drains(limit):
+    async def scenario(scene):
+        async with scene.client() as client:
+            await client.ensure("/q/taken")
+            await client.ensure(quota := "/zookeeper/quota/q")
+            await client.create(f"{quota}/zookeeper_limits", b"count=-1,bytes=-1=;countHardLimit=6")
+            await client.create(f"{quota}/zookeeper_stats", b"count=0,bytes=0")
+            await (queue := Queue(client, "/q", max_deliveries=limit)).put_all([b"a", b"b"])
+            await trio.sleep(1)
+            with pytest.raises(RequestFailed, check=lambda error: error.code is Code.QUOTAEXCEEDED):
+                await queue.put(b"c")
+            for expected in (b"a", b"b"):
+                async with queue.taken(timeout=0) as data:
+                    assert data == expected
+
+    play(scenario)
+
+
 def test_close_does_not_wait_for_a_claim_that_the_server_never_answers():
     async def scenario(scene):
         async def consume():

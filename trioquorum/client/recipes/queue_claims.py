@@ -60,10 +60,11 @@ class EntryClaim:
     def _add_claim(self, batch: Transaction, name: str) -> Transaction:
         """Add the operations that claim an entry and count its delivery. They fail if it is claimed or gone."""
         entry = f"{self.queue}/entries/{name}"
-        batch.create(self._claim_path(name), self._data, ephemeral=True)
-        if not self._is_counted:
-            return batch.check(entry, -1)
-        return batch.create(marker := f"{entry}/delivery").delete(marker)
+        if self._is_counted:  # The marker comes first, so that a quota needs space for only one znode at a time.
+            batch.create(marker := f"{entry}/delivery").delete(marker)
+        else:
+            batch.check(entry, -1)
+        return batch.create(self._claim_path(name), self._data, ephemeral=True)
 
     async def acquire(self, names: list[str]) -> bool:
         """Try to claim the first unclaimed one of the entries ``names``; return whether this consumer has one."""
