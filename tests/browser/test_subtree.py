@@ -108,6 +108,23 @@ def test_refused_copy_names_its_cause_and_writes_nothing(tree: Watched, client: 
     expect(tree.page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
 
 
+REFUSE_NEW_FIELD = """() => {
+    const { send } = WebSocket.prototype;
+    WebSocket.prototype.send = function (data) {
+        send.call(this, typeof data === "string" ? data.replace('"confirmed":', '"of_another_release":') : data);
+    };
+}"""
+"""Makes the peer refuse the field ``confirmed``, as one of release 0.10.0 does."""
+
+
+@pytest.mark.parametrize("action", ["Copy or move…", "Delete…"])
+def test_peer_that_cannot_confirm_a_plan_is_offered_no_write(tree: Watched, action: str) -> None:
+    tree.page.evaluate(REFUSE_NEW_FIELD)
+    press(tree, action)
+    expect(tree.page.locator("dialog")).to_contain_text("different releases; select another peer", timeout=20_000)
+    expect(tree.page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
+
+
 def choose(tree: Watched, content: bytes) -> None:
     """Choose a file to import."""
     tree.page.locator(".import").set_input_files({"name": "a.json", "mimeType": "application/json", "buffer": content})

@@ -6,6 +6,8 @@ import { visible } from "../model/paths.js";
 
 const CHUNK_BYTES = 512 << 10;
 const RESUME = "the same action does the rest";
+const MALFORMED = "malformed request"; // as in admin/subtrees.py
+const OTHER_RELEASE = "this page and its peer are from different releases; select another peer below the tree, or open that peer's own page";
 
 /** The error of an operation that is unfinished, and may have made some of its changes. */
 export class PartlyDone extends Error {}
@@ -34,7 +36,8 @@ export function queryBulk(session, request, options = {}) {
  */
 export async function planBulk(session, request, options = {}) {
   const { upload } = options;
-  const plan = await queryBulk(session, request, options);
+  // A peer that cannot confirm plans refuses this field. It would otherwise apply a plan that the user has not seen.
+  const plan = await queryBulk(session, { ...request, confirmed: "" }, options);
   const replan = () => queryBulk(session, request, { upload });
   const apply = async (running, isDone = async () => !(await replan()).steps) => {
     let writer = null;
@@ -105,6 +108,7 @@ function progressText({ read, written }) {
 
 /** The error for a reply. `code` is set if the servers or the peer's checks have rejected a request. */
 function failureOf({ error, code, path, changed, needs_acl_choice }) {
+  if (error?.startsWith(MALFORMED) && /unknown field|enum value/.test(error)) return new Error(OTHER_RELEASE);
   const cause = `${path ? `${visible(path)}: ` : ""}${error || ERRORS[code] || `the server rejected it with error ${code}`}`;
   return Object.assign(changed ? new PartlyDone(`${cause}; ${RESUME}`) : new Error(cause), { code, needsAclChoice: needs_acl_choice });
 }
