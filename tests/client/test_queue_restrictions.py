@@ -109,7 +109,8 @@ def test_queue_at_the_hard_quota_of_its_entries_drains_without_a_limit(limit):
 def test_queue_that_producers_have_filled_to_its_hard_quota_drains(limit):
     async def scenario(scene):
         async with scene.client() as client:
-            await client.ensure("/q/taken")
+            with pytest.raises(TimeoutError):  # An idle consumer creates the znodes that it needs later.
+                await take_and_cancel(Queue(client, "/q"))
             await client.ensure(quota := "/zookeeper/quota/q")
             await client.create(f"{quota}/zookeeper_limits", b"count=-1,bytes=-1=;countHardLimit=6")
             await client.create(f"{quota}/zookeeper_stats", b"count=0,bytes=0")
