@@ -6,7 +6,7 @@ from struct import Struct
 from typing import Final
 
 import msgspec
-from librt.strings import BytesWriter, read_i32_be, write_i32_be, write_i64_be
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, write_i32_be, write_i64_be
 
 from trioquorum.errors import Code, PeerProtocolError
 from trioquorum.wire.fields import decode_text, decode_text_and_buffer, encode_text
@@ -25,7 +25,6 @@ from trioquorum.wire.records import (
     Op,
     PathVersionRequest,
     PathWatchRequest,
-    SetAclRequest,
     SetDataRequest,
     Xid,
 )
@@ -144,14 +143,16 @@ def decode_node_request(op: int, body: bytes, start: int = 0) -> tuple[NodeReque
         if op in _PATH_AND_VERSION:
             path, at = decode_text(body, start)
             return NodeRequest(op, path, read_i32_be(body, at)), at + 4
+        if op == _CREATE_TTL:
+            path, data, at = decode_text_and_buffer(body, start)
+            acl, at = decode_acl(body, at)
+            return NodeRequest(op, path, -1, data, acl, read_i32_be(body, at), read_i64_be(body, at + 4)), at + 12
+        if op == _SET_ACL:
+            path, at = decode_text(body, start)
+            acl, at = decode_acl(body, at)
+            return NodeRequest(op, path, read_i32_be(body, at), None, acl), at + 4
     except IndexError:
         raise PeerProtocolError(f"truncated request of type {op}") from None
-    if op == _CREATE_TTL:
-        ttl, at = CreateTtlRequest.decode_from(body, start)
-        return NodeRequest(op, ttl.path, -1, ttl.data, ttl.acl, ttl.flags, ttl.ttl), at
-    if op == _SET_ACL:
-        set_acl, at = SetAclRequest.decode_from(body, start)
-        return NodeRequest(op, set_acl.path, set_acl.version, None, set_acl.acl), at
     raise PeerProtocolError(f"operation {op} is not a write to one znode")
 
 

@@ -8,7 +8,7 @@ A field annotated ``str`` (or an item of ``list[str]``) rejects null; ``Text`` a
 
 from collections.abc import Callable
 from struct import Struct, error as struct_error
-from typing import Annotated, Any, ClassVar, Self, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -26,11 +26,26 @@ _Codec = tuple[Callable[[Any], bytes], Callable[[bytes, int], tuple[Any, int]]]
 _INT = Struct(">i")
 _INT_SIZE = 4
 
+_Item = TypeVar("_Item")
+
+
+class ConstantVector(list[_Item]):
+    """A vector that must not be modified, because its encoding is computed only once and kept in ``encoded``."""
+
+    __slots__ = ("encoded",)
+
+    encoded: bytes | None
+
 
 def _encode_vector(items: "list[Any] | tuple[Any, ...] | None", encode: Callable[[Any], bytes]) -> bytes:
     if items is None:
         return NULL
-    return _INT.pack(len(items)) + b"".join([encode(item) for item in items])
+    if isinstance(items, ConstantVector) and items.encoded is not None:
+        return items.encoded
+    encoded = _INT.pack(len(items)) + b"".join([encode(item) for item in items])
+    if isinstance(items, ConstantVector):
+        items.encoded = encoded
+    return encoded
 
 
 def _decode_vector(

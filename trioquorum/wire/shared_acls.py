@@ -1,35 +1,37 @@
-"""Decodes the ACLs of creates, and returns the same list for an ACL that was decoded recently.
+"""Decodes the ACLs of writes, and returns the same list for an ACL that was decoded recently.
 
 An application usually gives all its znodes the same few ACLs. Decoding, validating, encoding and interning one takes
-time for each of its entries, so a ``SharedAcl`` keeps the results of those steps for the next create.
+time for each of its entries, so a ``SharedAcl`` keeps the results of those steps for the next write.
 """
 
 from collections.abc import Iterable
 from typing import Final
 
-from trioquorum.wire.jute import Record
+from trioquorum.wire.fields import LENGTH_BYTES
+from trioquorum.wire.jute import ConstantVector, Record
 from trioquorum.wire.records import OPEN_ACL_LIST, Acl
 
 RECENT_ACLS_MAX: Final = 8
 SHARED_ACL_BYTES_MAX: Final = 16 << 10
-"""A longer ACL is decoded for every create, so that the recent ones take little memory."""
+"""A longer ACL is decoded for every write, so that the recent ones take little memory."""
 
 AclKey = tuple[tuple[int, str | None, str | None], ...]
 
 
-class SharedAcl(list[Acl]):
+class SharedAcl(ConstantVector[Acl]):
     """An ACL that several requests and transactions may refer to. Neither it nor its entries may be modified.
 
     ``received`` are the bytes that it was decoded from. They differ from ``encoded`` if they have invalid UTF-8.
     ``valid_schemes`` is set once ``fixup_acl`` has accepted the ACL unchanged, with those schemes enabled.
     """
 
-    __slots__ = ("encoded", "key", "received", "valid_schemes")
+    __slots__ = ("key", "received", "valid_schemes")
 
     def __init__(self, entries: Iterable[Acl], received: bytes) -> None:
         super().__init__(entries)
         self.received = received
-        self.encoded: bytes | None = None
+        # ASCII is valid UTF-8, so encoding such entries again would give the same bytes.
+        self.encoded = received if received[LENGTH_BYTES:].isascii() else None
         self.key: AclKey | None = None
         self.valid_schemes: frozenset[str] | None = None
 
@@ -63,12 +65,8 @@ def decode_acl(data: bytes, at: int) -> tuple[list[Acl] | None, int]:
 
 
 def encode_acl(acl: list[Acl] | None) -> bytes:
-    """Encode an ACL. A shared one is encoded only once."""
-    if not isinstance(acl, SharedAcl):
-        return _AclField(acl).encode()
-    if acl.encoded is None:
-        acl.encoded = _AclField(acl).encode()
-    return acl.encoded
+    """Encode an ACL. A shared one is encoded at most once."""
+    return _AclField(acl).encode()
 
 
 def acl_key(acl: Iterable[Acl]) -> AclKey:

@@ -56,6 +56,7 @@ _CREATE2: Final = int(Op.CREATE2)
 _DELETE: Final = int(Op.DELETE)
 _CHECK: Final = int(Op.CHECK)
 _MULTI: Final = int(Op.MULTI)
+_SET_ACL: Final = int(Op.SET_ACL)
 _ERROR: Final = int(Op.ERROR)
 _RECONFIG: Final = int(Op.RECONFIG)
 _PLAIN_CREATES: Final = (_CREATE, _CREATE2)
@@ -275,6 +276,11 @@ def _decode_frequent(kind: int, data: bytes, start: int) -> tuple[Record, int]:
             return (DeleteTxn(path), at) if kind == _DELETE else (CheckVersionTxn(path, read_i32_be(data, at)), at + 4)
     elif kind == _MULTI:
         return _decode_multi(data, start)
+    elif kind == _SET_ACL:
+        path, at = decode_text(data, start)
+        if path is not None:
+            acl, at = decode_acl(data, at)
+            return SetAclTxn(path, acl, read_i32_be(data, at)), at + 4
     return decode_record(kind, data, start)
 
 
