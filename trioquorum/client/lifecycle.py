@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import anyio
 import anyio.lowlevel
@@ -20,6 +20,9 @@ from trioquorum.client.session_view import SessionView
 from trioquorum.client.tasks import Background, background
 from trioquorum.errors import Code, RequestFailed
 from trioquorum.wire.records import Op
+
+if TYPE_CHECKING:
+    from trioquorum.system.introspection.workers import Jobs
 
 CLOSE_TIMEOUT_MS = 1_000  # how long a close or release waits for an unresponsive server
 CLOSE_GRACE_FRACTION = 0.5  # of the session timeout: how long closing waits for the holder of a bare ``acquire``
@@ -44,6 +47,8 @@ class Lifecycle:
         """An additional shutdown step that ``close`` runs once."""
         self.started, self.finished = anyio.Event(), anyio.Event()
         """Set once ``run`` accepts background tasks, and once it has returned."""
+        self.next_job_scan: Callable[[], Jobs] | None = None
+        """The scan of worker threads that concurrent releases will share. It has not begun yet."""
         self._session = session
         self._tasks: Background | None = None
         self._releases: dict[anyio.Event, None] = {}
@@ -135,6 +140,11 @@ class Lifecycle:
         """Mark the session closed and fail every request in flight. Idempotent."""
         for effect in self._session.core.end_session(State.CLOSED):
             self._session.perform(effect)
+
+    @property
+    def has_concurrent_releases(self) -> bool:
+        """Whether more than one release is in progress."""
+        return len(self._releases) > 1
 
     @property
     def _release_deadline(self) -> float:

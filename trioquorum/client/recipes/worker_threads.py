@@ -14,16 +14,18 @@ found, and, if the task that called ``acquire`` has ended and an unrelated one r
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, partial
 from typing import Final
 
 import anyio
+import anyio.lowlevel
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.leases.record import Scope, current_scopes, scopes_of
 from trioquorum.client.lifecycle import Lifecycle
 from trioquorum.client.recipes.handles import LockHandle, get_hold
 from trioquorum.system.introspection.executors import executor_observers
-from trioquorum.system.introspection.workers import find_jobs, report_unknown_worker, still_running
+from trioquorum.system.introspection.workers import Jobs, find_jobs, report_unknown_worker, still_running
 
 POLL_S_MIN: Final = 0.001
 POLL_S_MAX: Final = 0.02
@@ -47,15 +49,20 @@ async def wait_until_unused(handle: LockHandle, lifecycle: Lifecycle) -> None:
     await _wait_while(handle, lambda _: any(isinstance(each, Scope) for each in tuple(hold.users)))
     hold.ended = True
     is_bare, is_untracked = hold.claim is not None and not hold.claim[1].is_block, executor_observers() is None
-    jobs = find_jobs(with_executors=is_untracked) if hold.scopes or is_untracked else {}
+
+    def drop_unrelated(found: Jobs) -> Jobs:
+        return {
+            thread: context
+            for thread, context in found.items()
+            if context is None or any(scope in hold.scopes for scope in scopes_of(context))
+        }
+
+    needs_scan = bool(hold.scopes) or is_untracked
+    jobs = drop_unrelated(await _scan_workers(lifecycle, with_executors=is_untracked)) if needs_scan else {}
 
     def is_used(waited_s: float) -> bool:
         nonlocal jobs
-        jobs = {
-            thread: context
-            for thread, context in still_running(jobs, with_executors=is_untracked).items()
-            if context is None or any(scope in hold.scopes for scope in scopes_of(context))
-        }
+        jobs = drop_unrelated(still_running(jobs, with_executors=is_untracked))
         if waited_s >= WARN_AFTER_S and None in jobs.values() and not is_untracked:
             report_unknown_worker()
         if is_bare and anyio.current_time() >= lifecycle.grace_ends_at:
@@ -65,6 +72,23 @@ async def wait_until_unused(handle: LockHandle, lifecycle: Lifecycle) -> None:
         return waited_s < hold.lease.timeout_s and (bool(jobs) or hold.has_unattributed_users())
 
     await _wait_while(handle, is_used)
+
+
+async def _scan_workers(lifecycle: Lifecycle, *, with_executors: bool) -> Jobs:
+    """Return the result of a ``find_jobs`` that began after this call. Concurrent releases share one.
+
+    A scan reads the stack of every worker. If a ``Partition`` with a thread for each of its items ran one scan per
+    release, it would block the event loop, and with it the session's heartbeats, for seconds.
+    """
+    if not lifecycle.has_concurrent_releases:
+        return find_jobs(with_executors=with_executors)
+    if lifecycle.next_job_scan is None:
+        lifecycle.next_job_scan = cache(partial(find_jobs, with_executors=with_executors))
+    scan = lifecycle.next_job_scan
+    await anyio.lowlevel.cancel_shielded_checkpoint()
+    if lifecycle.next_job_scan is scan:
+        lifecycle.next_job_scan = None  # A later release needs a later scan, because its job may start after this one.
+    return scan()
 
 
 async def _wait_while(handle: LockHandle, is_used: Callable[[float], bool]) -> None:
