@@ -108,15 +108,43 @@ async def test_only_the_own_name_is_filtered(dns_server, host, is_own):
     assert await list_bindable([PRIVATE, PUBLIC], host) == [PRIVATE, PUBLIC][: 2 - is_own]
 
 
-def test_check_reports_a_name_with_only_an_unlisted_address(dns_server, tmp_path, monkeypatch):
+STANDALONE = "dataDir=.\nclientPort=2181\n"
+ENSEMBLE = "dataDir=.\ninitLimit=5\nsyncLimit=2\nstandaloneEnabled=false\n"
+METRICS = "metricsProvider.className=org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider\n"
+PEER = {"quorum": "tcp://10.0.0.1:2888", "election": "tcp://10.0.0.1:3888"}
+NAMED_PORTS = {
+    "quorum": (peer_table(1, **PEER | {"quorum": "tcp://zoo1:2888"}), "fails"),
+    "election": (peer_table(1, **PEER | {"election": "tcp://zoo1:3888"}), "fails"),
+    "observer master": (peer_table(1, **PEER, observer_master="tcp://zoo1:2191"), "fails"),
+    "client": (peer_table(1, **PEER, client="tcp://zoo1:2181"), "fails"),
+    "client of a server line": (f"{ENSEMBLE}server.1=10.0.0.1:2888:3888;zoo1:2181", "fails"),
+    "standalone": (f"{STANDALONE}clientPortAddress=zoo1", "fails"),
+    "admin": (peer_table(1, **PEER, admin="http://zoo1:8081"), "warns"),
+    "admin of a zoo.cfg": (f"{STANDALONE}admin.serverPort=8080\nadmin.serverAddress=zoo1", "warns"),
+    "metrics": (f"{STANDALONE}{METRICS}metricsProvider.httpHost=zoo1", "warns"),
+    "all addresses": (f"{ENSEMBLE}quorumListenOnAllIPs=true\nserver.1=zoo1:2888:3888;2181", "passes"),
+}
+"""A configuration that names the machine in one port, and what ``check`` does if that name's address is unlisted."""
+
+
+@pytest.mark.parametrize("record", ["unlisted", "listed", "unresolved"])
+@pytest.mark.parametrize("kind", NAMED_PORTS)
+def test_check_reports_a_name_with_only_an_unlisted_address(kind, record, dns_server, tmp_path, monkeypatch):
     def resolve(host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002
         is_own = host in ("zoo1", b"zoo1") and not flags & socket.AI_NUMERICHOST
+        if is_own and record == "unresolved":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return getaddrinfo(PUBLIC if is_own else host, port, family, type, proto, flags)
 
     getaddrinfo = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    (file := tmp_path / "peers.toml").write_text(peer_table(1, quorum="tcp://zoo1:2888", election="tcp://zoo1:3888"))
-    assert "add the line `ADDRESS zoo1`" in CliRunner().invoke(app, ["check", str(file)]).stderr
+    dns_server.records = [PUBLIC] if record == "listed" else []
+    text, outcome = NAMED_PORTS[kind]
+    (file := tmp_path / "configuration").write_text(text)
+    result = CliRunner().invoke(app, ["check", str(file), "--id", "1"])
+    outcome = outcome if record == "unlisted" else "passes"
+    assert result.exit_code == (2 if outcome == "fails" else 0), result.stderr
+    assert ("add the line `ADDRESS zoo1`" in result.stderr) == (outcome != "passes")
 
 
 async def test_listed_address_outlasts_an_outage_but_not_its_record(dns_server):
