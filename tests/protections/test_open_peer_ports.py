@@ -4,6 +4,7 @@ import re
 import tomllib
 from itertools import product
 
+import msgspec
 import pytest
 import trio
 from typer.testing import CliRunner
@@ -14,6 +15,7 @@ from tests.kit.launcher import peer_table
 from trioquorum.cli import app
 from trioquorum.config import load_peers_toml
 from trioquorum.config.report import config_warnings
+from trioquorum.config.security import link_settings
 from trioquorum.errors import ConfigError
 from trioquorum.server.peer.links.security import require_authentication
 from trioquorum.transport import Transports
@@ -89,6 +91,24 @@ def test_users_need_protected_peer_ports(write_file, network):
         assert not refusal or ("[peer_sasl]" in refusal and "trust_peer_network" in refusal)
         is_warned = any("accept any connection" in each for each in config_warnings(config))
         assert is_warned == (is_reachable and is_open), (clients, peers)
+
+
+@pytest.mark.parametrize(
+    ("token", "certificate", "authority", "is_refused"),
+    [
+        ("", None, None, True),
+        ("", "server.pem", None, True),
+        ("secret", "server.pem", None, False),
+        ("", "server.pem", "peers/ca.pem", False),
+    ],
+)
+def test_wss_with_a_shared_ca_needs_a_token_or_another_ca(write_file, token, certificate, authority, is_refused):
+    file = write_file(TLS.format("tls", "clients") + TLS.format("peer_tls", "clients"))
+    file.write_text(re.sub(r"tcp(://\S+888)", r"wss\1", file.read_text()))
+    config = load_peers_toml(file, 1)
+    links = link_settings(config.peer_tls, token, certificate, None, authority)
+    refusal = find_refusal(msgspec.structs.replace(config, links=links))
+    assert (bool(refusal), "--link-token-file" in refusal) == (is_refused, is_refused)
 
 
 @pytest.mark.realtime

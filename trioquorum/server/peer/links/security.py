@@ -65,13 +65,20 @@ def _refuse_way_around_logins(config: ServerConfig, address: Address) -> None:
             f"clients log in, but any machine could copy all znodes from {address} without a login. "
             f"{advice}{TRUSTED_NETWORK_ADVICE}"
         )
-    has_password = {"tcp": config.peer_sasl is not None, "wss": config.links is not None}
-    if not has_password.get(address.scheme, True) and _shares_ca_with_clients(config):
-        advice = f"Or keep the CA, and require a password too. {PEER_SASL_ADVICE}" if address.scheme == "tcp" else ""
+    needs_more_than_ca = {"tcp": config.peer_sasl is not None, "wss": _has_link_token_or_authority(config)}
+    if not needs_more_than_ca.get(address.scheme, True) and _shares_ca_with_clients(config):
+        advice = PEER_SASL_ADVICE if address.scheme == "tcp" else "Start the server with --link-token-file. "
         raise ConfigError(
             f"tls.trust_file and peer_tls.trust_file share a CA, so a client could copy all znodes from {address}. "
-            f"Give the servers a CA of their own. {advice}{TRUSTED_NETWORK_ADVICE}"
+            "Give the servers a CA of their own. Or keep the CA, and require a password too. "
+            f"{advice}{TRUSTED_NETWORK_ADVICE}"
         )
+
+
+def _has_link_token_or_authority(config: ServerConfig) -> bool:
+    """Return whether the ``--link-...`` options add a token to ``[peer_tls]``, or replace its CA."""
+    links, tls = config.links, config.peer_tls
+    return links is not None and (bool(links.token) or tls is None or links.trust_file != tls.trust_file)
 
 
 def _shares_ca_with_clients(config: ServerConfig) -> bool:
