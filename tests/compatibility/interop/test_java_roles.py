@@ -1,6 +1,7 @@
 """Membership and roles in mixed ensembles: observers, observer masters and reconfiguration."""
 
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from signal import SIGKILL
 
@@ -13,7 +14,7 @@ from tests.compatibility.interop.kit import write_through
 from tests.kit.launcher import WITHIN_S, Kind, four_letter, free_ports, java_missing, mode, package_version, wait_until
 from tests.kit.leases import heartbeat_ops
 from tests.kit.mixed import MixedEnsemble
-from tests.kit.raw_clients import Raw, connect_frame, request
+from tests.kit.raw_clients import Raw, connect_frame, request, set_data, text
 from tests.kit.samples import sample
 from tests.tree.kit import at, multi
 from trioquorum.errors import Code
@@ -92,6 +93,34 @@ def test_observer_master_serves_other_implementation(tmp_path: Path, voters: Kin
         assert heartbeat_ops(*map(ensemble.host, kinds)) == [at_voters, at_voters, Op.MULTI]
         write_through(ensemble, 3)
         ensemble.wait_equal()
+
+
+@pytest.mark.skipif((package_version() or "").startswith(("3.4.", "3.5.")), reason="needs ZooKeeper 3.6 or later")
+@pytest.mark.parametrize("role", sample(["follower", "observer behind a follower"], long=["follower"]))
+def test_zookeeper_learner_answers_all_writes_beside_a_learner_with_many_watchers(tmp_path, role):
+    """ZooKeeper stops answering writes for good if those of its sessions commit in another order than it sent them."""
+    own_lines = {1: ["trioquorum.slice_write_nodes=1"], 3: []}
+    observers = [] if role == "follower" else [3]
+    if observers:
+        (port,) = free_ports(1)
+        for lines in own_lines.values():
+            lines.append(f"observerMasterPort={port}")
+    kinds: dict[int, Kind] = {1: "ours", 2: "ours", 3: "java"}
+    with MixedEnsemble(tmp_path, kinds, observers=observers, own_lines=own_lines) as ensemble, ExitStack() as stack:
+        assert ensemble.start(1, 2).wait_serving()[2] == "leader"
+        ensemble.start(3).wait_serving()
+        clients = [stack.enter_context(Raw(ensemble.ports[i])) for i in [3] * 2 + [1] * 50]
+        for client in clients:
+            client.handshake(connect_frame(60_000))
+        writers, watchers = clients[:2], clients[2:]
+        for watcher in watchers:
+            assert watcher.send(request(1, Op.ADD_WATCH, text("/") + bytes(4))).reply() == (1, Code.OK)
+        for first in range(1, 500, 100):
+            xids = range(first, first + 100)
+            for writer in writers:
+                writer.send(b"".join(set_data(xid, "/", b"") for xid in xids))
+            for writer in writers:
+                assert [writer.reply() for _ in xids] == [(xid, Code.OK) for xid in xids]
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -107,6 +107,8 @@ class LeaderService(Service):
         self._prep = Prep(db.tree, self.tracker, prepares, members, quotas, too_long)
         self.preparing = Slices()  # a very large write, and the writes queued after it
         self.pacer = WritePacer(options.limits.log_queue_bytes_max)
+        self.has_zookeeper_peer: Callable[[], bool] = lambda: False
+        """Whether a ZooKeeper server may forward writes. Set to ``Leading._has_zookeeper_peer``."""
         self._pacing_rate_limiter = LogRateLimiter(options.clock)
         self.machine = machine
         self._synced = synced
@@ -161,9 +163,12 @@ class LeaderService(Service):
         """Prepare a write now, or when the pacer releases it.
 
         The start and the end of a session are never held. Nor are the server's own writes, which have no session.
+
+        No write is held in an ensemble with ZooKeeper servers. Their CommitProcessor expects the writes and syncs of
+        all its sessions in the order in which it forwarded them, and otherwise never answers another write.
         """
         if self.pacer.is_active and request.session:
-            if request.op == _CREATE_SESSION or request.op == _CLOSE_SESSION:
+            if request.op == _CREATE_SESSION or request.op == _CLOSE_SESSION or self.has_zookeeper_peer():
                 self._release_session(request.session)
             elif self.pacer.hold(request, self.last_proposed):
                 if self._pacing_rate_limiter.is_due():

@@ -179,6 +179,7 @@ class Leading:
             machine, epoch_start_zxid(self.epoch), synced=self._synced_ids, on_reconfig=self._reconfig_driver.wake
         )
         self.service.on_round = self._confirm_leadership
+        self.service.has_zookeeper_peer = self._has_zookeeper_peer
         self._learner_sync = LearnerSync(context, self.port, self.service)
         self._discovery.allow_sync()
 
@@ -439,6 +440,10 @@ class Leading:
     def set_pace(self, sid: int, zxid: int) -> None:
         """Hold the writes beyond ``zxid``, because learner ``sid`` is busy with watch events."""
         self.service.pacer.set_limit(sid, zxid, self.service.read_clock())
+
+    def _has_zookeeper_peer(self) -> bool:
+        """Return whether a peer is a ZooKeeper server. One behind an observer master is known only by its votes."""
+        return self.context.dialects.has_java_peer or any(it.is_zookeeper for it in self.port.handlers.values())
 
     def forget(self, sid: int) -> None:
         """Unregister a disconnected learner."""

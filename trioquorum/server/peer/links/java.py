@@ -84,6 +84,11 @@ class PeerDialects:
         """Return whether ``sid`` is known to be a ZooKeeper server."""
         return sid in self._java
 
+    @property
+    def has_java_peer(self) -> bool:
+        """Whether any peer is known to be a ZooKeeper server, including one that has since left the ensemble."""
+        return bool(self._java)
+
 
 def _add_bounded(known: set[int], sid: int) -> None:
     if len(known) >= CLAIMED_IDS_MAX:
