@@ -180,6 +180,22 @@ def test_held_writes_precede_the_next_request_of_their_session(next_request, loc
     seeded.run(1, main)
 
 
+def test_sync_does_not_wait_for_the_held_writes_of_another_session():
+    async def main():
+        async with watched_ensemble() as (ensemble, leader, busy, nursery):
+            (peer,) = others(ensemble, leader, busy)
+            nursery.start_soon(keep_writing, ensemble, leader, "/a", 10, [])
+            await trio.sleep(1)
+            async with session(ensemble, peer) as writer, session(ensemble, peer) as reader:
+                await writer.send(*(create(xid, f"/a/{xid}") for xid in range(1, 21)))
+                await trio.sleep(0.01)
+                await reader.send(sync(1, "/"), exists(2, "/a/20"))
+                assert [(await reader.reply()).err for _ in range(2)] == [Code.OK, Code.NONODE]
+                assert [(await writer.reply()).err for _ in range(20)] == [Code.OK] * 20
+
+    seeded.run(1, main)
+
+
 # The meter
 
 
