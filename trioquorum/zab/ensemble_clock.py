@@ -8,6 +8,7 @@ The time must still follow a correction of the clocks. So the leader returns to 
 wall clocks agree with it. If the time came from its own wall clock, which has since stepped, a quorum that agrees is
 enough. A time that it has taken over needs all voters, because a stopped or disagreeing one may be the former leader,
 whose clock was right. If that clock was wrong, the time stays wrong until that server runs with a corrected clock.
+A wrong step of a quorum looks like a correction. Each jump forwards can end the leases that were taken before it.
 
 ``peer/leader/clock_monitor.py`` drives the leader's side, and ``pipeline/learner_effects.py`` the follower's.
 

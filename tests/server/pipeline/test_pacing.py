@@ -139,6 +139,21 @@ def test_learner_that_fails_while_it_is_busy_delays_writes_briefly(fault):
     seeded.run(1, main)
 
 
+def test_limit_of_a_learner_ends_with_its_link():
+    async def main():
+        async with watched_ensemble() as (ensemble, leader, busy, _), ensemble.client(leader) as client:
+            for _ in range(3):
+                await client.set("/a", b"")
+            await trio.sleep(PERIOD_S / 4)
+            await ensemble.stop(busy)
+            await trio.sleep(PERIOD_S / 4)
+            for _ in range(50):
+                await client.set("/b", b"")
+            assert not paced_for(ensemble)
+
+    seeded.run(1, main)
+
+
 @pytest.mark.parametrize("setup", SETUPS)
 def test_distant_learner_delays_no_write_that_it_does_not_watch(setup):
     async def main():

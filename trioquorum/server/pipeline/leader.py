@@ -36,7 +36,7 @@ from trioquorum.events import Committed, Events, LogRateLimiter, Proposed, Sessi
 from trioquorum.server.metrics.backups import is_backup
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.server.pipeline.options import ServiceOptions
-from trioquorum.server.pipeline.pacing import WritePacer
+from trioquorum.server.pipeline.pacing import NO_LIMIT, WritePacer
 from trioquorum.server.pipeline.reads import READ_HANDLERS, ReplyBody
 from trioquorum.server.pipeline.service import Service
 from trioquorum.server.pipeline.slices import LONG_TXN_TYPES, Slices
@@ -543,6 +543,7 @@ class LeaderService(Service):
         self.observers.pop(sid, None)
         self._last_forwarded.pop(sid, None)
         self._receipts.pop(sid, None)
+        self.pacer.set_limit(sid, NO_LIMIT, self.options.clock())
         self.machine.forget_learner(sid)
 
     def revalidate(self, session: int, timeout_ms: int, owner: object) -> bool:

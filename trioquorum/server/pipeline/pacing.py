@@ -18,6 +18,7 @@ A held write has no zxid yet, so to the rest of the protocol it is still in tran
   all its held writes (``take_session``). So a lease renewal never waits for the pacer.
 - Every wait is bounded. A limit expires after ``PERIOD_S``, so a learner that stops reporting stops delaying writes.
   Each session may also make one write per period beyond the limit, so its client keeps getting replies.
+  The pacer has no timer, so an otherwise idle leader notices both only at its next heartbeat.
 
 One queue for all sessions would be simpler, but every write would then wait for the backlog of the fastest writer.
 """
