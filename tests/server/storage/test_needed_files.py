@@ -12,6 +12,9 @@ from trioquorum.events import DamageFound, Events
 from trioquorum.server.storage.disk_interface import Expectation
 from trioquorum.server.storage.log_format import HEADER, HEADER_PREFIX
 from trioquorum.server.storage.needed_files import expect_logs, needs_snapshot
+from trioquorum.simulator.accidents import UnlinkingDisk
+from trioquorum.testing import open_ensemble
+from trioquorum_transports.memory import MemoryNetwork
 
 
 @pytest.mark.parametrize(
@@ -33,6 +36,42 @@ def test_expect_logs(logs, end, expected):
 )
 def test_needs_snapshot(lost, expected):
     assert needs_snapshot(lost) is expected
+
+
+@pytest.mark.parametrize("seals_log", [False, True])
+@pytest.mark.parametrize("quiet_s", [0, 30])
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("peers", [1, 3])
+async def test_compaction_is_not_reported_as_damage(peers, restarts, quiet_s, seals_log, autojump_clock):
+    async with open_ensemble(MemoryNetwork(), peers=peers, alone=peers == 1) as ensemble:
+        async with ensemble.client() as client:
+            await client.create("/before")
+        await trio.sleep(1)
+        await ensemble.peers[1].database.take_snapshot(seal_log=seals_log)
+        if restarts:
+            await ensemble.stop(1)
+            await ensemble.start(1)
+        await trio.sleep(quiet_s)
+        async with ensemble.client() as client:
+            await client.create("/after")
+        await trio.sleep(1)
+        await ensemble.peers[1].database.compact()
+        await trio.sleep(30)
+        assert [each.event for each in ensemble.trace if isinstance(each.event, DamageFound)] == []
+
+
+async def test_log_that_is_emptied_just_before_a_snapshot_does_not_prevent_a_restart(autojump_clock):
+    async with open_ensemble(MemoryNetwork(), peers=1, disk=lambda _: UnlinkingDisk()) as ensemble:
+        peer = ensemble.peers[1]
+        async with ensemble.client() as client:
+            await client.create("/before")
+            peer.disk.empty("log.100000001")
+            await peer.database.take_snapshot()
+            await client.create("/after")
+        await ensemble.stop()
+        await ensemble.start()
+        async with ensemble.client() as client:
+            assert {"before", "after"} <= set(await client.get_children("/"))
 
 
 def delete(pattern):

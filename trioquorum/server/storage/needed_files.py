@@ -77,7 +77,20 @@ class NeededFiles:
         lost: list[str] = []
         for disk in dict.fromkeys((self._disk, self._log.disk)):
             lost += (await disk.survey(self.expected_in(disk))).lost
-        return sorted(set(lost))
+        purged = await self._find_purged_logs() if lost else set()
+        self._logs -= purged
+        return sorted(set(lost) - purged)
+
+    async def _find_purged_logs(self) -> set[str]:
+        """Return the logs that are gone, but end within the snapshot. A nearly full disk makes a purge delete them.
+
+        A restart does not need such a log. While it exists, it is still examined, because a restart then reads it.
+        """
+        [(zxid, _)] = sorted_by_zxid([self._snapshot], SNAPSHOT)
+        existing = sorted_by_zxid(await self._log.disk.list(), LOG)
+        replay_from = max((first for first, _ in existing if first <= zxid + 1), default=0)
+        covered = {name for first, name in sorted_by_zxid(self._logs, LOG) if first < replay_from}
+        return covered.difference(name for _, name in existing)
 
     async def _list(self) -> None:
         names, log_names = await self._disk.list(), await self._log.disk.list()
@@ -85,7 +98,7 @@ class NeededFiles:
         if COMPLETE_FILE in log_names:
             self._side_files.add((self._log.disk, COMPLETE_FILE))
         for zxid, name in sorted_by_zxid(names, SNAPSHOT)[-1:]:
-            logs = sorted_by_zxid(await self._log.files_from(zxid + 1), LOG)
+            logs = sorted_by_zxid(await self._log.files_from(zxid), LOG)
             self._logs = {log for first, log in logs if first <= self._log.last_zxid}  # A later one may be unwritten.
             self._snapshot = name
 
