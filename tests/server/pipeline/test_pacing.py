@@ -14,7 +14,7 @@ from trioquorum.client.recipes import Lock
 from trioquorum.config import Settings
 from trioquorum.errors import Code
 from trioquorum.events import WritesPaced
-from trioquorum.limits import Limits
+from trioquorum.limits import Limits, Throttles
 from trioquorum.server.pipeline.pacing import (
     HELD_WRITE_BYTES,
     NO_LIMIT,
@@ -207,6 +207,19 @@ def test_sync_does_not_wait_for_the_held_writes_of_another_session():
                 await reader.send(sync(1, "/"), exists(2, "/a/20"))
                 assert [(await reader.reply()).err for _ in range(2)] == [Code.OK, Code.NONODE]
                 assert [(await writer.reply()).err for _ in range(20)] == [Code.OK] * 20
+
+    seeded.run(1, main)
+
+
+def test_read_does_not_wait_for_paced_writes_in_the_request_throttle():
+    async def main():
+        async with watched_ensemble(throttles=Throttles(request_max=2)) as (ensemble, leader, _, nursery):
+            nursery.start_soon(keep_writing, ensemble, leader, "/a", 10, [])
+            async with ensemble.client(leader) as reader:
+                for _ in range(20):
+                    await trio.sleep(0.1)
+                    with trio.fail_after(WRITE_S):
+                        await reader.get("/b")
 
     seeded.run(1, main)
 

@@ -20,9 +20,6 @@ A held write has no zxid yet, so to the rest of the protocol it is still in tran
   Each session may also make one write per period beyond the limit, so its client keeps getting replies.
   The pacer has no timer, so an otherwise idle leader notices both only at its next heartbeat.
 
-Held writes count as in flight at their client's peer. If they fill its optional ``request_max``, all other requests
-there wait behind them, including reads and lease renewals.
-
 One queue for all sessions would be simpler, but every write would then wait for the backlog of the fastest writer.
 """
 

@@ -438,8 +438,13 @@ class Leading:
         handler.reconnects.answer(session, valid=valid, fence=service.last_proposed, barrier=barrier)
 
     def set_pace(self, sid: int, zxid: int) -> None:
-        """Hold the writes beyond ``zxid``, because learner ``sid`` is busy with watch events."""
-        self.service.pacer.set_limit(sid, zxid, self.service.read_clock())
+        """Hold the writes beyond ``zxid``, because learner ``sid`` is busy with watch events.
+
+        No write is held if ``request_max`` is set. Held writes would fill that limit at their client's peer, and all
+        other requests there would wait behind them, including reads and lease renewals.
+        """
+        if not self.service.options.throttles.request_max:
+            self.service.pacer.set_limit(sid, zxid, self.service.read_clock())
 
     def _has_zookeeper_peer(self) -> bool:
         """Return whether a peer is a ZooKeeper server. One behind an observer master is known only by its votes."""
