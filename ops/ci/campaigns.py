@@ -33,7 +33,10 @@ PUBLIC_TESTS = {
     "fixtures": ["tests/testing"],
     "commands": ["tests/cli", "tests/tools"],
     "embedding": ["tests/embedding"],
-    "pages": [f"tests/project/docs/test_{name}.py" for name in ("operations", "guides", "examples", "client_calls")],
+    "pages": [
+        f"tests/project/docs/test_{name}.py"
+        for name in ("operations", "guides", "examples", "client_calls", "exactly_once", "long_running")
+    ],
     "tutorials": [
         f"tests/project/docs/test_{name}.py"
         for name in ("first_steps", "three_servers", "async", "in_your_service", "write_a_transport", "kerberos")
