@@ -87,7 +87,7 @@ class Operator:
 
     async def start_while_loading(self, slow):
         """No client sees an empty tree while a server is still loading its data."""
-        self.ensemble.peers[slow].disk = SlowToLoad(self.disks[slow].files)
+        self.ensemble.peers[slow].disk = own_disk(slow, self.disks[slow].files, SlowToLoad)
         self.ensemble.peers[slow].disk.copied_in = self.states[slow] == "older files copied in"
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.ensemble.start)
