@@ -293,7 +293,7 @@ def test_quota_check_in_multi_uses_pending_data(first: int, growth: int) -> None
     assert bool(scene.server.prep.checks.pending.proposed(path)) is fits
 
 
-@settings(max_examples=200, derandomize=True, deadline=None)
+@settings(max_examples=200)
 @given(st.lists(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(-1, 9)), min_size=1, max_size=6), max_size=4))
 def test_multi_counts_its_earlier_operations(batches: list[list[tuple[str, int]]]) -> None:
     """A multi succeeds exactly if the subtree is within its limits after each operation. The size −1 deletes."""

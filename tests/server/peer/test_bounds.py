@@ -25,6 +25,7 @@ from trioquorum.server.peer.links.frame_queue import FrameQueue
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum.transport import Link
 from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, encode_frames
+from trioquorum.zab.ensemble_clock import EnsembleClock
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.retry_policy import RoleOutcome
 from trioquorum.zab.votes import Vote
@@ -108,7 +109,7 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
         epochs=SimpleNamespace(accepted=1),
         history_guard=SimpleNamespace(epoch=1, position_for=lambda vote, has_oracle: (1, 0)),
         db=SimpleNamespace(joinable_zxid=0, last_zxid=0, log=None),
-        clock=None,
+        clock=EnsembleClock(lambda: 0, trio.current_time),
         events=None,
         options=SimpleNamespace(clock=trio.current_time),
         oracle=None,
