@@ -15,7 +15,7 @@ const wire = (window.wire = {
     const [unsent, held] = [socket.unsent ?? [], socket.held];
     socket.unsent = socket.held = null;
     for (const data of unsent) socket.send(data);
-    for (const data of held) socket.onmessage({ data });
+    for (const data of held) socket.onmessage?.({ data }); // The page may have stopped listening.
   },
   cut() {
     wire.socket.close();

@@ -56,6 +56,13 @@ def find_held(tree):
     return {path for path in tree if any(f"{each}/".startswith(f"{path}/") for each in ephemerals)}
 
 
+def find_emptied_containers(start, tree):
+    """Return the containers that have lost their last child since ``start``, and their ancestors."""
+    containers = [path for path, node in tree.items() if node.kind == "container"]
+    emptied = [path for path in containers if children_of(start, path) and not children_of(tree, path)]
+    return {path for path in tree if any(f"{each}/".startswith(f"{path}/") for each in emptied)}
+
+
 def race(run, paths):
     """Yield the results of ``run`` when another client writes to one of ``paths`` before one of its write requests."""
     for path, action in product(paths, ("write", "delete")):
@@ -112,7 +119,9 @@ def check_deploy(case, **options):
         stopped = run(fail_after=number)
         assert stopped.code, stopped.output
         assert options["in_steps"] or "unknown whether" in stopped.output, stopped.output
-        assert contents(run(stopped.states[-1]).states[-1]) == contents(end)
+        # An emptied container looks like an idle lock, so the second run leaves its deletion to the servers.
+        left = {each: start[each] for each in find_emptied_containers(start, stopped.states[-1]) - end.keys()}
+        assert contents(run(stopped.states[-1]).states[-1]) == contents(end | left)
     for each, action, raced in race(run, values(case, start | files)):
         assert action == "delete" or raced.tree[each].data == THEIRS, raced.output
         if not options["in_steps"] and (each in files or (options["prune"] and each not in kept)):

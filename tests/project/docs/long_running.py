@@ -219,7 +219,8 @@ import contextlib, os, signal, sys, time, trioquorum
 
 signal.signal(signal.SIGTERM, signal.default_int_handler)
 me = sys.argv[1]
-with contextlib.suppress(KeyboardInterrupt), trioquorum.cluster(me, os.environ["MEMBERS"], me[-5:], secret="example"):
+cluster = trioquorum.cluster(me, os.environ["MEMBERS"], me[-5:], secret="example", found_with_all=False)
+with contextlib.suppress(KeyboardInterrupt), cluster:
     time.sleep(3600)
 """
 
