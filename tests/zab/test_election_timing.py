@@ -136,3 +136,13 @@ def test_joining_a_round_before_a_quorum_agrees_keeps_the_longer_wait():
     world.look(2)
     world.deliver_all()
     assert (world.machines[1].round, world.timers[1].ms) == (2, world.timers[2].ms + EXTRA_SETTLE_MS_FIRST)
+
+
+@pytest.mark.parametrize("extra_ms", [0, EXTRA_SETTLE_MS_FIRST])
+def test_longer_wait_also_applies_to_a_voter_whose_link_is_down(extra_ms):
+    world = World(QuorumConfig(members([1, 2, 3])))
+    for sid in (1, 2):
+        world.look(sid, extra_settle_ms=extra_ms)
+        world.link_down(sid, 3)
+    world.deliver_all()
+    assert world.looking() == ([1, 2] if extra_ms else [])

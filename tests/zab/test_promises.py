@@ -57,6 +57,15 @@ def test_answer_to_a_ping_that_preceded_a_promise_does_not_count_with_that_promi
     assert confirm(agreement, 2)
 
 
+def test_confirmed_promise_needs_another_ping_only_after_a_further_promise():
+    agreement = prospective_leader(5)
+    promise(agreement, 2, 3)
+    assert not confirm(agreement, 2)
+    assert agreement.ping_for(2) is None
+    promise(agreement, 4)
+    assert agreement.ping_for(2) is not None
+
+
 def test_promise_of_an_older_server_counts_without_a_ping():
     agreement = prospective_leader(5)
     assert not promise(agreement, 2, can_confirm=False)
