@@ -380,9 +380,11 @@ class LongTxn:
     def _apply_operations(self) -> bool:
         """Continue a short multi until its events fill a slice. Return whether all its operations are applied."""
         tree, header, results = self._tree, self.txn.header, self._results
-        for operation in self._operations[len(results) :]:
+        operations = self._operations
+        for at in range(len(results), len(operations)):
             if tree.watches.events >= tree.slice_events:
                 return False
+            operation = operations[at]
             results.append(apply_part(tree, header, operation.type, operation.record))
         self.applied = Applied(0, header.type, parts=results)
         return True

@@ -9,7 +9,7 @@ from typing import Final
 
 from trioquorum.wire.fields import LENGTH_BYTES
 from trioquorum.wire.jute import ConstantVector, Record
-from trioquorum.wire.records import OPEN_ACL_LIST, Acl
+from trioquorum.wire.records import OPEN_ACL_BYTES, OPEN_ACL_LIST, Acl
 
 RECENT_ACLS_MAX: Final = 8
 SHARED_ACL_BYTES_MAX: Final = 16 << 10
@@ -51,12 +51,14 @@ def decode_acl(data: bytes, at: int) -> tuple[list[Acl] | None, int]:
     Raises:
         PeerProtocolError: the ACL is truncated or malformed.
     """
+    if data.startswith(OPEN_ACL_BYTES, at):
+        return OPEN_ACL_LIST, at + len(OPEN_ACL_BYTES)
     for shared in _recent:
         # The encoding has its own lengths, so no encoded ACL is a prefix of another one.
         if data.startswith(shared.received, at):
             return shared, at + len(shared.received)
     field, end = _AclField.decode_from(data, at)
-    if field.acl is None or field.acl is OPEN_ACL_LIST or end - at > SHARED_ACL_BYTES_MAX:
+    if field.acl is None or end - at > SHARED_ACL_BYTES_MAX:
         return field.acl, end
     shared = SharedAcl(field.acl, data[at:end])
     _recent.insert(0, shared)
