@@ -6,8 +6,10 @@ import sys
 
 import pytest
 
+from trioquorum.client.blocking import Client
 from trioquorum.simulator.campaign import Choice, campaign, seed_range
 from trioquorum.simulator.simulation import Report
+from trioquorum.testing import ZooKeeper
 
 SIGNALLED_WHILE_IT_LOADS = """
 import os, signal, sys
@@ -61,3 +63,46 @@ def test_interrupted_campaign_returns_partial_summary(jobs: int) -> None:
 
     summary = campaign(seed_range(3, 100), Choice(safety_s=1.0, kinds=()), jobs=jobs, done=interrupt)
     assert (summary.seeds, summary.interrupted) == (1, True)
+
+
+INTERRUPTED_WHILE_A_TASK_GROUP_OPENS = """
+import signal, sys
+signal.signal(signal.SIGINT, signal.default_int_handler)
+from trioquorum.cli import main
+
+is_holding = False
+
+def on_call(frame, event, _):
+    global is_holding
+    is_holding |= frame.f_code.co_qualname == "CommandContext.hold"
+    if is_holding and event == "call" and frame.f_code.co_qualname == "CancelScope.__new__":
+        if frame.f_back.f_code.co_qualname == "TaskGroup.__aenter__":
+            sys.setprofile(None)
+            signal.raise_signal(signal.SIGINT)
+
+sys.setprofile(on_call)
+main()
+"""
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_follow_exits_cleanly_if_it_is_interrupted_while_it_reads_a_change():
+    with ZooKeeper() as server, Client(server.hosts) as client:
+        client.create("/app")
+        command = [
+            sys.executable,
+            "-c",
+            INTERRUPTED_WHILE_A_TASK_GROUP_OPENS,
+            "follow",
+            "/app",
+            "--hosts",
+            server.hosts,
+        ]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                assert process.stderr.readline().startswith("following")
+                client.set("/app", b"changed")
+                assert (process.communicate(timeout=50)[1], process.returncode) == ("", 0)
+            finally:
+                process.kill()
