@@ -48,8 +48,11 @@ class Release:
         """Take a backup as the manual says, and return its name."""
         return find_backup_name(self.follow_manual("create job"))
 
-    def hand_over(self, status):
-        """Hand over the leadership as the manual says. The shell command ``status`` must show each leader."""
+    def hand_over(self, status, *, needs_certificates=False):
+        """Hand over the leadership as the manual says. The shell command ``status`` must show each leader.
+
+        If all clients need certificates, the admin port must refuse ``handover``, so the leader's pod is deleted.
+        """
 
         def find_leader():
             """Return the leader's pod, or None during a leader change, or while DNS has that pod's former address."""
@@ -57,9 +60,14 @@ class Release:
             return found and f"{self.name}-{int(found[1]) - 1}"
 
         leader = wait_for("status to show the leader", find_leader)
-        self.follow_manual("handover", leader=leader)
+        if needs_certificates:
+            output = self.run(f"leader={leader}\n! ({read_script('handover')}) 2>&1")
+            require("clients need a certificate" in output, f"handover failed for another reason: {output}")
+            self.run(f"kubectl delete pod {leader}; kubectl rollout status statefulset/{self.name} --timeout=10m")
+        else:
+            self.follow_manual("handover", leader=leader)
         wait_for("another leader after the handover", lambda: find_leader() not in (None, leader))
-        self.report("status and handover work in a pod")
+        self.report("status works in a pod, and the leader has moved")
 
     def install(self, values):
         return self.run(f"helm install {self.name} {CHART} --wait --timeout=10m --set {values}")
