@@ -22,10 +22,6 @@ def cells(table):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
 
 
-MEASURED_RUNS = [run for run in publish.RUNS if run != "websocket" or (publish.RESULTS / f"{run}.jsonl").exists()]
-"""Every run needs a data file, except that of the WebSocket row, which shows dashes until it is measured."""
-
-
 def output(workload, server, **figures):
     """Return the JSON lines of a benchmark, from the values of each figure by round."""
     return "".join(
@@ -41,7 +37,7 @@ def test_published_tables_match_the_data_files(page):
     assert tables.fill(text, tables.generate(publish.RESULTS)) == text, "run python -m bench publish"
 
 
-@pytest.mark.parametrize("run", MEASURED_RUNS)
+@pytest.mark.parametrize("run", publish.RUNS)
 def test_published_run_is_complete_and_compares_with_the_pinned_release(run):
     setup, series = data_files.read(publish.RESULTS / f"{run}.jsonl")
     assert publish.find_refusals(run, series) == []
@@ -50,7 +46,7 @@ def test_published_run_is_complete_and_compares_with_the_pinned_release(run):
     assert setup.get("zookeeper") == (pinned if run in tables.RUNS_WITH_ZOOKEEPER else None)
 
 
-@pytest.mark.parametrize("run", MEASURED_RUNS)
+@pytest.mark.parametrize("run", publish.RUNS)
 def test_published_run_names_the_version_of_each_compared_server(run):
     setup, series = data_files.read(publish.RESULTS / f"{run}.jsonl")
     versioned = {"zookeeper", "etcd", "pysyncobj"}
