@@ -481,6 +481,36 @@ def test_late_page_shows_latest_exit_of_a_peer_that_ended_twice(modules: Page) -
     assert run(modules, ENDED_TWICE) == [40_000, [["page_lost", 10_000], ["page_lost", 40_000]]]
 
 
+EXIT_AFTER_ELECTION = """
+    const { Model } = await import("/model/model.js");
+    const { electionsOf } = await import("/model/elections.js");
+    const model = new Model();
+    const event = (seq, wall_ms, fact) => ({ frame: "event", seq, wall_ms, mono_us: 0, fact });
+    const follows = (leader, epoch) => ({ event: "established", role: "following", leader, epoch });
+    const history = (id) => model.take(id, { frame: "history", samples: [], events: [
+        event(0, 1000, follows(3, 1)),
+        event(1, 10_000, { event: "state_changed", old: "following", new: "looking" }),
+        event(2, 10_020, follows(2, 2)),
+    ] });
+    const ended = { id: 3, state: "ended", since_wall_ms: 10_050 };
+    const arrivals = {
+        first: () => history(1),
+        second: () => history(2),
+        past: () => model.inherit({ peer: 3, events: [event(-1, 9000, { event: "was_alive" })] }),
+        exit: () => model.ensembleIs({ peers: [ended], groups: [], parted_wall_ms: 0 }),
+    };
+    for (const name of given) arrivals[name]();
+    const [{ frames }] = electionsOf(model.events());
+    return frames.filter(({ fact }) => fact.event === "page_lost").map(({ peer, wall_ms }) => [peer, wall_ms]);
+"""
+
+
+def test_late_page_shows_a_crash_in_its_election_whichever_report_arrives_last(modules: Page) -> None:
+    """The controls may notice an exit only after the others have elected a leader."""
+    for order in itertools.permutations(("first", "second", "past", "exit")):
+        assert run(modules, EXIT_AFTER_ELECTION, *order) == [[3, 9999]], order
+
+
 AFTER_STATES = """
     const { Model } = await import("/model/model.js");
     const model = new Model();

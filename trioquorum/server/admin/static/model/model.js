@@ -207,10 +207,15 @@ export class Model extends EventTarget {
   #remember(peer, events, samples) {
     for (const each of events) each.peer = peer.id;
     peer.log.remember(events, samples);
-    for (const { log } of this.#peers.values()) this.#missed(missedIn(log.frames));
+    this.#backdateLosses();
     this.#losses = lastLosses([...this.#peers.values()].map(({ log }) => log.frames));
     this.#scrubbed.clear();
     this.dispatchEvent(new Event("history"));
+  }
+
+  /** Move each known loss of a peer to the time at which its neighbours noticed it. */
+  #backdateLosses() {
+    for (const { log } of this.#peers.values()) this.#missed(missedIn(log.frames));
   }
 
   #missed(found) {
@@ -256,6 +261,7 @@ export class Model extends EventTarget {
       if (state === "ended" && peer.now.role === "unknown") {
         this.#note(peer, { event: "page_lost", crashed: true }, since_wall_ms);
         peer.ended_ms = since_wall_ms;
+        this.#backdateLosses();
       }
     }
     const page = this.#of(PAGE);
