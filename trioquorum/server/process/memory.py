@@ -83,7 +83,8 @@ def _read(path: Path) -> str:
         OSError: the file may exist, but cannot be read now.
     """
     try:
-        return path.read_text(encoding="utf-8", errors="replace")
+        with path.open("rb", buffering=0) as file:  # Setting up a text file would cost more than reading it.
+            return file.read().decode(errors="replace")
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.EPERM):
             return ""

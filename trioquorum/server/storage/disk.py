@@ -384,7 +384,7 @@ class RealDisk(SmallFiles):
 
     async def survey(self, expected: Sequence[Expectation]) -> Survey:
         def survey() -> Survey:
-            lost = [each.name for each in expected if _is_lost(self.path / each.name, each)]
+            lost = [each.name for each in expected if _is_lost(self.path, each)]
             return Survey(SYSTEM.free_bytes(self.path), lost)
 
         return await self._run_read(".", survey)
@@ -674,13 +674,14 @@ def _lock(path: Path) -> tuple[int, bool]:
     return fd, True
 
 
-def _read(path: Path, at: int = 0, size: int | None = None) -> bytes:
+def _read(path: Path | str, at: int = 0, size: int | None = None) -> bytes:
     with open(path, "rb") as file:
         file.seek(at)
         return file.read(-1 if size is None else size)
 
 
-def _is_lost(path: Path, expected: Expectation) -> bool:
+def _is_lost(directory: Path, expected: Expectation) -> bool:
+    path = os.path.join(directory, expected.name)  # Building a Path would cost more than reading the file.
     try:
         return _read(path, expected.at, len(expected.data)) != expected.data
     except OSError as error:  # Another error, such as a lack of descriptors, says nothing about the file.

@@ -3,7 +3,6 @@
 import ctypes
 import mmap
 import sys
-from pathlib import Path
 
 from trioquorum.system.platforms import LINUX
 
@@ -22,10 +21,16 @@ def release_free_memory() -> None:
         trim(0)
 
 
+def _read_statm(pid: int | str = "self") -> list[bytes]:
+    """Return the page counts of a process. Servers read them every second, so the file is opened without a buffer."""
+    with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # noqa: PTH123  (a Path would double the cost)
+        return file.read().split()
+
+
 def resident_bytes() -> int | None:
     """Return the resident set size of this process; ``None`` where there is no ``/proc``."""
     try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        return int(_read_statm()[1]) * mmap.PAGESIZE
     except OSError:
         return None
 
@@ -33,7 +38,7 @@ def resident_bytes() -> int | None:
 def private_bytes(pid: int) -> int | None:
     """Return the resident memory of a process without its shared pages; ``None`` if it cannot be read."""
     try:
-        pages = Path(f"/proc/{pid}/statm").read_bytes().split()
+        pages = _read_statm(pid)
     except OSError:
         return None
     return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE
@@ -42,7 +47,7 @@ def private_bytes(pid: int) -> int | None:
 def limit_data_bytes(more_bytes: int) -> None:
     """Make allocations fail once this process has grown by ``more_bytes``. Only Linux enforces this."""
     if sys.platform == "linux":
-        used = int(Path("/proc/self/statm").read_bytes().split()[5]) * mmap.PAGESIZE
+        used = int(_read_statm()[5]) * mmap.PAGESIZE
         soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
         if soft == resource.RLIM_INFINITY or used + more_bytes < soft:
             resource.setrlimit(resource.RLIMIT_DATA, (used + more_bytes, hard))
@@ -52,10 +57,13 @@ def memory_rlimits() -> list[tuple[str, int, int]]:
     """Return the name, current usage and limit of each finite memory rlimit; empty where there is no ``/proc``."""
     if sys.platform != "linux":
         return []
+    kinds = (("RLIMIT_AS", resource.RLIMIT_AS, 0), ("RLIMIT_DATA", resource.RLIMIT_DATA, 5))
+    limits = [(name, field, resource.getrlimit(kind)[0]) for name, kind, field in kinds]
     try:
-        pages = Path("/proc/self/statm").read_bytes().split()
+        return [
+            (name, int(_read_statm()[field]) * mmap.PAGESIZE, limit)
+            for name, field, limit in limits
+            if limit != resource.RLIM_INFINITY
+        ]
     except OSError:
         return []
-    kinds = (("RLIMIT_AS", resource.RLIMIT_AS, pages[0]), ("RLIMIT_DATA", resource.RLIMIT_DATA, pages[5]))
-    found = [(name, int(used) * mmap.PAGESIZE, resource.getrlimit(kind)[0]) for name, kind, used in kinds]
-    return [each for each in found if each[2] != resource.RLIM_INFINITY]
