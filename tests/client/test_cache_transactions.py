@@ -1,5 +1,6 @@
 """A cache shows all changes of a transaction or none, and still advances under a constant writer."""
 
+import os
 import signal
 import threading
 from itertools import count
@@ -94,3 +95,38 @@ def test_signal_handler_that_interrupts_a_read_does_not_block_the_client(monkeyp
             assert cache.get("/t") is not None
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+
+@pytest.mark.realtime
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: Windows has no fork")
+def test_read_that_overlaps_the_restart_in_a_forked_child_does_not_block_later_reads(monkeypatch):
+    changing, resume = threading.Event(), threading.Event()
+
+    def paused_put(*arguments, put=TreeCache._put):
+        changing.set()
+        resume.wait(30)
+        put(*arguments)
+
+    def preempted_getpid():
+        monkeypatch.undo()
+        cache.get("/t")  # This stands for another thread's read, which restarts the cache.
+        monkeypatch.setattr(TreeCache, "_put", paused_put)
+        client.set("/t", b"changed")
+        changing.wait(30)
+        return os.getpid()
+
+    with ZooKeeper() as server, blocking.Client(server.hosts) as client:
+        client.create("/t")
+        with blocking.TreeCache(client, "/t") as cache:
+            if (child := os.fork()) == 0:
+                try:
+                    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                    signal.alarm(10)
+                    monkeypatch.setattr(os, "getpid", preempted_getpid)
+                    _ = cache.fresh
+                    resume.set()
+                    client.sync("/t")
+                    os._exit(0 if cache.get("/t").data == b"changed" else 1)
+                finally:
+                    os._exit(1)
+            assert os.waitpid(child, 0)[1] == 0
