@@ -18,7 +18,7 @@ from trioquorum.events import Established, FoundingWaitLimited, VotersWithoutDat
 from trioquorum.invariants import InvariantViolation
 from trioquorum.server.storage.epochs import CURRENT
 from trioquorum.server.storage.memory_disk import MemoryDisk
-from trioquorum.testing import open_ensemble
+from trioquorum.testing import open_ensemble, seeded
 from trioquorum_transports.memory import MemoryNetwork
 
 WAIT_MS = 120_000
@@ -294,3 +294,14 @@ async def test_all_voters_finish_a_first_start_that_was_interrupted_after_any_fl
         if was_established:
             break
     assert counts == set(quorum)
+
+
+@pytest.mark.parametrize("wait_ms", [18_000, 60_000])
+def test_quorum_founds_if_its_wait_ends_as_the_follower_times_out(wait_ms):
+    async def main():
+        async with open_stopped(wait_ms, flush_latency_s=FLUSH_S) as ensemble:
+            await ensemble.start(1, 2)
+            await ensemble.wait_serving(within_s=wait_ms / 1000 + 2 * TERM_S)
+
+    for seed in range(4):
+        seeded.run(seed, main)

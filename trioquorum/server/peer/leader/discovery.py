@@ -300,6 +300,9 @@ class LeaderDiscovery:
         Empty voters wait for the others (``peer/founding.py``). A wait that lasts is reported. A refusal does not end
         the one tick for which restored data waits, because that wait would begin again in every term.
 
+        A founding wait that ends in the second half of a term lasts until the next term. Followers time out after
+        initLimit, and if only this peer had written the epoch by then, the quorum would need all voters from then on.
+
         Raises:
             RoleEnded: a voter that is waited for has refused this leader, and may be a better one.
         """
@@ -313,11 +316,14 @@ class LeaderDiscovery:
                     self._elections.end_role()  # At once, so that the voter stays LOOKING for the next election.
                 stepping_down.set()
 
+        late_at = trio.current_time() + self._init_limit_s / 2
         with self._elections.watching_voters(on_voter_looking):
             while True:
                 with trio.move_on_after(min(context.timeouts.tick_s, BOOTSTRAP_WAIT_S_MAX)):
                     await stepping_down.wait()
-                is_waiting = agreement.obstacle() is not None and self._is_empty and not context.founding_wait.poll()
+                is_late = self._has_waited_a_tick and not self._has_waited and trio.current_time() > late_at
+                is_founding = agreement.obstacle() is not None and self._is_empty
+                is_waiting = is_founding and (not context.founding_wait.poll() or is_late)
                 if agreement.obstacle() is not None and (self._awaits_lists or not agreement.deserters()):
                     self._has_waited_a_tick, self._has_waited = True, not is_waiting
                     self._ack_own_epoch()
