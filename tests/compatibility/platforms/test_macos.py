@@ -8,7 +8,6 @@ import select
 import socket
 import struct
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 import pytest
 import trio
@@ -16,7 +15,7 @@ import trio
 from trioquorum.client.blocking import Client
 from trioquorum.server.admin.metrics_text import of_this_process
 from trioquorum.server.client_port.addresses import bind_socket
-from trioquorum.system.platforms import processes, sockets
+from trioquorum.system.platforms import memory, processes, sockets
 from trioquorum.system.platforms.files import flush_data, flush_file
 from trioquorum.system.platforms.sockets import new_wakeup
 from trioquorum.testing import ZooKeeper
@@ -209,8 +208,8 @@ def test_ensemble_accepts_many_clients_with_256_file_soft_limit():
 
 
 def test_process_metrics_without_proc(monkeypatch):
-    def missing(path):
+    def missing(path, *_, **__):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
 
-    monkeypatch.setattr(Path, "read_bytes", missing)
+    monkeypatch.setattr(memory, "open", missing, raising=False)
     assert list(of_this_process()) == ["process_cpu_seconds_total"]
