@@ -1,13 +1,14 @@
-// Runs `tsc --checkJs` on the web page's scripts. The command itself cannot exempt a file that another one imports, so
-// this uses the compiler's API, and drops the findings in exempt files.
-const path = require("node:path");
-const ts = require("typescript");
+// Runs `tsc --checkJs` on the web page's scripts. The command cannot exempt a file that another one imports, so this
+// drops the findings in exempt files.
+const { spawnSync } = require("node:child_process");
+const { globSync } = require("node:fs");
 const EXEMPT = require("./exempt_scripts.cjs");
 
-const files = ts.sys.readDirectory("trioquorum", [".js"]).filter((file) => !EXEMPT.includes(path.relative(".", file)));
-const settings = { allowJs: true, checkJs: true, noEmit: true, target: "esnext", module: "esnext", moduleResolution: "bundler", types: [] };
-const program = ts.createProgram(files, ts.convertCompilerOptionsFromJson(settings, ".").options);
-const findings = files.map((file) => program.getSourceFile(file))
-  .flatMap((source) => [...program.getSyntacticDiagnostics(source), ...program.getSemanticDiagnostics(source)]);
-process.stdout.write(ts.formatDiagnostics(findings, ts.createCompilerHost({})));
+const files = globSync("trioquorum/**/*.js").filter((file) => !EXEMPT.includes(file));
+const options = "--allowJs --checkJs --noEmit --strict false --target esnext --module esnext --moduleResolution bundler --pretty false";
+const tsc = spawnSync(`${process.env.NODE_PATH}/.bin/tsc`, [...options.split(" "), ...files], { encoding: "utf8" });
+if (tsc.error || tsc.stderr || (tsc.status !== 0 && !tsc.stdout)) throw tsc.error ?? new Error(`tsc failed: ${tsc.stderr}`);
+// A finding begins with its file's name, and continues on indented lines.
+const findings = tsc.stdout.split(/^(?=\S)/m).filter((finding) => finding && !EXEMPT.includes(finding.split("(")[0]));
+process.stdout.write(findings.join(""));
 process.exitCode = findings.length ? 1 : 0;

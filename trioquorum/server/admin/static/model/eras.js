@@ -19,7 +19,7 @@ export const isMilestone = (frame) =>
  * The periods in which a leader served, by start time, from the events of all peers: a leader that never came
  * back is known from its followers' events. A leader that is paused, or has lost its quorum, no longer serves, although it
  * may not report that for a long time. If it recovers, it has another period in the same epoch.
- * @param {{peer: number, wall_ms: number, fact: object}[]} frames by time
+ * @param {{peer: number, wall_ms: number, fact: Record<string, any>}[]} frames by time
  * @param {import("./quorum.js").Member[]} members
  * @returns {{leader: number, epoch: number, from_ms: number, to_ms: number}[]} `to_ms` is Infinity while it lasts
  */

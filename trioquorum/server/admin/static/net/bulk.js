@@ -46,7 +46,7 @@ export async function planBulk(session, request, options = {}) {
       await exchange(session, { ...request, go: true, confirmed: plan.fingerprint, partial: plan.failed > 0 }, { ...running, upload, onSession });
     } catch (error) {
       if (error.code !== LOST) throw error;
-      if (!writer) throw new Error(`${error.message} before the first change`);
+      if (!writer) throw new Error(`${error.message} before the first change`, { cause: error });
       running.say(`${error.message}. Finding out what was done…`);
       const inspect = async () => {
         await session.closeOther(BigInt(writer.id), Uint8Array.from(writer.password));
@@ -55,7 +55,7 @@ export async function planBulk(session, request, options = {}) {
       const done = await session.readLatest(inspect).catch(({ message }) => {
         throw new UnknownOutcome(`${error.message}, and the outcome cannot be verified: ${message}`);
       });
-      if (done === "nothing") throw new Error(`${error.message} before the first change`);
+      if (done === "nothing") throw new Error(`${error.message} before the first change`, { cause: error });
       if (done === "a part") throw new PartlyDone(`${error.message}; ${RESUME}`);
     }
   };

@@ -8,7 +8,7 @@ const OTHERS_MS = 2000; // timeout for the other peers, so that a hung one does 
  * Query a peer for changes or for a past tree.
  * @param {string} admin its admin port
  * @param {object} question the query, as defined in admin/history.py
- * @returns {Promise<{found: object[], rest: object}>} the results, and the remaining information
+ * @returns {Promise<{found: Record<string, any>[], rest: Record<string, any>}>} the results, and the remaining information
  */
 export function askPast(admin, login, question) {
   return new Promise((resolve, reject) => {
