@@ -320,9 +320,7 @@ class Instance:
             while recipe not in self.stopped:
                 with suppress(RequestFailed):
                     await self.hold(recipe)
-                # Before Python 3.13, a task group with a failing child leaves the count too high.
-                is_count_exact = self.style is not checking_children or sys.version_info >= (3, 13)
-                if self.api.backend == "asyncio" and is_count_exact and recipe not in self.stopped:
+                if self.api.backend == "asyncio" and recipe not in self.stopped:
                     assert asyncio.current_task().cancelling() == 0
                 await self.api.sleep(STEP_S)
         except Exception as error:  # noqa: BLE001 - reported by the test

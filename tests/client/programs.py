@@ -401,20 +401,6 @@ def create_handle(name, expires_at):
     return handle
 
 
-async def run_until(deadline_s, workload):
-    """Run ``workload`` in an ``asyncio.timeout_at``, and never let the cancellation of that timeout escape.
-
-    On Python 3.11 and 3.12, a failed ``TaskGroup`` leaves its task marked as cancelled, so the timeout does not catch
-    its own cancellation. That would end a bystander, and AnyIO would then cancel the holder in the same group.
-    """
-    try:
-        async with asyncio.timeout_at(deadline_s) as limit:
-            await workload.run_level(0)
-    except asyncio.CancelledError:  # noqa: ASYNC103
-        if not limit.expired():
-            raise
-
-
 class Execution(Workload):
     """One run of a program under a lock that is lost, optionally beside a bystander."""
 
@@ -446,7 +432,8 @@ class Execution(Workload):
             while self.clock.now < LOSS_AT_S + 2 * TIMEOUT_S:
                 self.bystander_passes += self.clock.now > LOSS_AT_S + TIMEOUT_S
                 with suppress(Exception):
-                    await run_until(deadline_s, Workload(program, handle, self.clock))
+                    async with asyncio.timeout_at(deadline_s):
+                        await Workload(program, handle, self.clock).run_level(0)
                 deadline_s = None
                 await asyncio.sleep(TIMEOUT_S / 4)
 

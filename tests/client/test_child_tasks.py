@@ -50,24 +50,6 @@ async def fail_before_the_loss(p):
     await anyio.sleep_forever()
 
 
-async def drain_a_worker_that_survived_a_group(p):
-    async def fail():
-        await asyncio.sleep(STEP_S)
-        raise OSError
-
-    async def worker():
-        with suppress(ExceptionGroup):
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(fail())
-        await p.work()
-
-    task = p.start(worker)
-    try:
-        await anyio.sleep_forever()
-    finally:
-        await task  # noqa: ASYNC102
-
-
 async def await_a_chain_that_is_too_long(p):
     future = p.start(p.work)
     for _ in range(sys.getrecursionlimit()):
@@ -146,19 +128,12 @@ STOPPED_WITHIN_A_TIMEOUT = {
         lambda p: run_in_asyncio_group(anyio.sleep_forever, p.swallow_and_work),
         lambda p: run_in_gather(p.check, p.swallow_and_work),
         lambda p: run_in_asyncio_group(anyio.sleep_forever, p.check, p.swallow_and_work),
+        lambda p: asyncio.wait_for(p.swallow_and_work(), 100),
         cancel_helper_in_finally,
     ],
-    "on Python 3.11 and 3.12, a worker that a `finally` awaits, if it has survived a failed `TaskGroup`": [
-        drain_a_worker_that_survived_a_group
-    ]
-    * (sys.version_info < (3, 13)),
 }
 NOT_STOPPED = {
     "a child of a `gather` that failed before the loss": [fail_before_the_loss],
-    "on Python 3.11, code inside `wait_for` that misses the first cancellation": [
-        lambda p: asyncio.wait_for(p.swallow_and_work(), 100)
-    ]
-    * (sys.version_info < (3, 12)),
     "a child of a group that encloses the block, or that a suspended generator has opened": [
         start_in_the_enclosing_group,
         start_in_a_generator,

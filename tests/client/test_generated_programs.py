@@ -28,14 +28,9 @@ from trioquorum.client import SessionExpiredError
 
 BATCH_SIZE = 100
 DEPTH_MAX = 800
-"""Python 3.11 cannot cancel a chain of 1,000 tasks, and pytest needs a part of the stack."""
+"""asyncio cannot cancel a chain of 1,000 tasks, and pytest needs a part of the stack."""
 BOUND_S = TIMEOUT_S + 2 * STEP_S
 """One cleanup and one back-off, which are not interrupted, can delay the session timeout."""
-
-
-def is_hidden_by_wait_for(program, level):
-    """Python 3.11 hides the task of ``wait_for``, so code there that misses the first cancellation is not stopped."""
-    return sys.version_info < (3, 12) and any("wait_for" in each for each in program.constructs[:level])
 
 
 @pytest.fixture(autouse=True)
@@ -48,10 +43,9 @@ def check(program, bystander=None):
     execution = execute(program, bystander)
     assert execution.loop_errors == [], program
     assert execution.cancelled_bystanders == [], (program, bystander)
-    if not (execution.survivors and is_hidden_by_wait_for(program, min(execution.survivors))):
-        assert execution.overrun_s <= BOUND_S, program
-        assert execution.has_exited, program
-        assert isinstance(execution.error, SessionExpiredError), program
+    assert execution.overrun_s <= BOUND_S, program
+    assert execution.has_exited, program
+    assert isinstance(execution.error, SessionExpiredError), program
     return execution
 
 

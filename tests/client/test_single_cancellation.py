@@ -190,7 +190,7 @@ async def inner_timeout(client):
 
 
 async def swallowed_cancellation(client):
-    """``Task.cancelling`` stays too high, as it also does after some failures of a ``TaskGroup`` before Python 3.13."""
+    """``Task.cancelling`` stays too high."""
     asyncio.current_task().cancel()
     with suppress(asyncio.CancelledError):
         await asyncio.Event().wait()

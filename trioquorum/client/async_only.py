@@ -1,6 +1,5 @@
 """Explains the mistake if a program uses a plain ``with`` on an object of the async client."""
 
-import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
@@ -39,14 +38,11 @@ class AsyncOnly:
     """
 
     if not TYPE_CHECKING:  # A type checker must still reject ``with``.
-        if sys.version_info >= (3, 14):
-            __exit__ = _MissingMethod()
-        else:
-            __enter__ = _MissingMethod()
+        __exit__ = _MissingMethod()
 
     def __dir__(self) -> list[str]:
         """Omit the missing method, because programs call ``getattr`` with each name that ``dir`` lists."""
-        return [name for name in super().__dir__() if name not in ("__enter__", "__exit__") or hasattr(self, name)]
+        return [name for name in super().__dir__() if name != "__exit__" or hasattr(self, name)]
 
     def _owner_class(self) -> type:
         return type(self)

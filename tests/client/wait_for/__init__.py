@@ -1,1 +1,1 @@
-"""Tests of the cancellations that Python 3.11's ``wait_for`` drops. Delete them when support for it ends."""
+"""Tests of lost locks around libraries that send each call through ``asyncio.wait_for``."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import sys
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -27,16 +26,14 @@ AT_ONCE, WITHIN_A_TIMEOUT, NOT_STOPPED = "stopped at once", "stopped within a se
 class Worker:
     """The calls of a library that sends each command through ``wait_for``, under a lock that is then lost."""
 
-    def __init__(self, *, checks_handle):
-        self.checks_handle, self.last_sent_at = checks_handle, 0
+    def __init__(self):
+        self.last_sent_at = 0
 
     async def send(self, error=None):
         async def write():
             if error is not None:
                 raise error
 
-        if self.checks_handle:
-            self.handle.check()
         self.last_sent_at = anyio.current_time()
         if self.last_sent_at >= END_S:
             raise asyncio.CancelledError
@@ -66,12 +63,12 @@ class Worker:
         return self.last_sent_at
 
 
-def find_worst_outcome(body, *, checks_handle=False):
+def find_worst_outcome(body):
     """Lose the lock in each of ``TURNS``, and describe the longest overrun in the words of the reference."""
     overrun_s = 0
     for turns in TURNS:
         with asyncio.Runner(debug=False, loop_factory=partial(Loop, Clock(), OrderedTask)) as runner:
-            overrun_s = max(overrun_s, runner.run(Worker(checks_handle=checks_handle).main(body, turns)))
+            overrun_s = max(overrun_s, runner.run(Worker().main(body, turns)))
     if overrun_s == 0:
         return AT_ONCE
     return WITHIN_A_TIMEOUT if overrun_s <= TIMEOUT_S else NOT_STOPPED
@@ -119,11 +116,6 @@ async def body_sees_the_loss(worker):
             await asyncio.sleep(0)
 
 
-async def immediate_calls(worker):
-    while True:
-        await worker.send()
-
-
 async def bare_task(join, worker):
     task = asyncio.create_task(plain_loop(worker))
     try:
@@ -137,22 +129,16 @@ def nest(construct, body=plain_loop):
     return lambda worker: construct(partial(body, worker), anyio.sleep_forever)
 
 
-# The outcome of each loop on Python 3.11, and whether it stops at once as the child of an AnyIO task group.
 LOOPS = {
-    "awaits only a task": (partial(awaits_children, programs.task), WITHIN_A_TIMEOUT, True),
-    "awaits only gather": (partial(awaits_children, programs.gather), WITHIN_A_TIMEOUT, True),
-    "awaits only the end of a group": (partial(awaits_children, programs.group), WITHIN_A_TIMEOUT, True),
-    "awaits only in a while condition": (while_condition, WITHIN_A_TIMEOUT, True),
-    "awaits only in an async with line": (async_with_line, WITHIN_A_TIMEOUT, True),
-    "catches the error that replaces the cancellation": (catches_errors, WITHIN_A_TIMEOUT, True),
-    "is in a group whose body sees the loss first": (body_sees_the_loss, WITHIN_A_TIMEOUT, False),
-    "awaits only calls that complete immediately": (immediate_calls, NOT_STOPPED, False),
-    "runs inside another wait_for": (nest(programs.wait_for), NOT_STOPPED, False),
-    "is a bare task that is cancelled": (
-        partial(bare_task, lambda task: asyncio.wait([task])),
-        NOT_STOPPED,
-        False,
-    ),
+    "awaits only a task": partial(awaits_children, programs.task),
+    "awaits only gather": partial(awaits_children, programs.gather),
+    "awaits only the end of a group": partial(awaits_children, programs.group),
+    "awaits only in a while condition": while_condition,
+    "awaits only in an async with line": async_with_line,
+    "catches the error that replaces the cancellation": catches_errors,
+    "is in a group whose body sees the loss first": body_sees_the_loss,
+    "runs inside another wait_for": nest(programs.wait_for),
+    "is a bare task that is cancelled": partial(bare_task, lambda task: asyncio.wait([task])),
 }
 CONSTRUCTS = [name for name in programs.CONSTRUCTS if "wait_for" not in name]
 
@@ -165,20 +151,8 @@ def test_an_ordinary_loop_stops_at_once(outer, inner, failed_probes):
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_listed_loop_overruns_only_on_python_3_11(loop):
-    body, outcome, _ = LOOPS[loop]
-    if body is immediate_calls and sys.version_info >= (3, 12):
-        pytest.skip("not applicable: from Python 3.12, this loop never yields to the event loop")
-    assert find_worst_outcome(body) == (outcome if sys.version_info < (3, 12) else AT_ONCE)
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="not applicable: only Python 3.11 needs a remedy")
-@pytest.mark.parametrize("loop", LOOPS)
-def test_the_remedies_stop_a_listed_loop(loop):
-    body, _, stops_in_anyio_group = LOOPS[loop]
-    assert find_worst_outcome(body, checks_handle=True) == AT_ONCE
-    if stops_in_anyio_group:
-        assert find_worst_outcome(nest(programs.anyio_group, body)) == AT_ONCE
+def test_an_unusual_loop_stops_at_once(loop):
+    assert find_worst_outcome(LOOPS[loop]) == AT_ONCE
 
 
 @pytest.mark.parametrize("join", [lambda task: task, asyncio.gather])

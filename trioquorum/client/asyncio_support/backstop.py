@@ -4,12 +4,10 @@ A task that the cancellation has reached gets one session timeout, and is then c
 ends. That holds even after the block has exited. Handlers of a cancellation and AnyIO shields are exempt.
 
 asyncio keeps no tree of tasks, so the backstop inspects the holder and the tasks that it awaits after each of their
-steps. A task counts as reached when it is cancelled while one of them awaits it, or when ``gather`` abandons it. On
-Python 3.11, ``wait_for`` hides the task that it awaits.
+steps. A task counts as reached when it is cancelled while one of them awaits it, or when ``gather`` abandons it.
 
 ``scopes.py`` decides when the holder is first cancelled. Only this module cancels a task again. It does not
 wait for the timeout if a task never received the cancellation, because a child's error arrived in its place.
-Nor does it wait if Python 3.11's ``wait_for`` has dropped the cancellation, which it leaves to ``wait_for.py``.
 
 An inspection may fail, but it must never prevent a cancellation. A task that cannot be inspected has no known children,
 and no exemption. Programs can have long chains of tasks, so nothing here recurses. The client logs a failure once, and
@@ -17,7 +15,7 @@ may then interrupt cleanup, miss child tasks, or let the block raise ``Cancelled
 
 This code stops at once after a loss:
 
-- A plain ``await``, also of a task or through ``wait_for``, except for the loops in ``wait_for.py``.
+- A plain ``await``, also of a task or through ``wait_for``.
 - A child of asyncio's or AnyIO's ``TaskGroup``. AnyIO cancels a child's every ``await``, so its cleanup needs a shield.
 - A child of a group whose body is ``while not handle.lost``. The group is cancelled, even if the program has asked its
   children to finish. That also interrupts a ``finally`` that a child has already entered, so a program must save its
@@ -34,12 +32,9 @@ This code stops within a session timeout:
   do that, if a child's error replaces the cancellation. A handler is not exempt once another exception has replaced the
   ``CancelledError``. The timeout also ends cleanup after ``except CancelledError: pass``, by default after 2 seconds in
   ``cluster()``, so cleanup belongs in ``finally``.
-- On Python 3.11 and 3.12, a worker that a ``finally`` awaits, if it has survived a failed ``TaskGroup``. The failed
-  group leaves the worker marked as cancelled, so it counts as cleanup only if it is awaited through ``asyncio.shield``.
 
 ``lost-locks.md`` lists the code that never stops. A loop that catches every cancellation still runs each retry up to
-its first ``await``. On Python 3.11, code inside ``wait_for`` that misses the first cancellation usually cannot be
-found. It misses the cancellation if a nested ``wait_for`` drops it, or if a failed ``gather`` has abandoned the code.
+its first ``await``.
 
 Other tasks keep running. The client cancels only the holder, the tasks that it awaits, the children of the groups
 inside the block, and their descendants. asyncio does not record a task's parent, so two kinds of task that read the
@@ -62,7 +57,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from trioquorum.client.asyncio_support.wait_for import WAIT_FOR_DROPS_CANCELLATIONS, CancellationRepeater
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.leases.loss import HeldLock
 from trioquorum.errors import SessionExpiredError, leaves
@@ -89,8 +83,6 @@ class _TaskState:
     """The child whose error may reach the task in place of its cancellation."""
     replacing_errors: list[BaseException] | None = None
     """The errors that the task handles in place of its cancellation, once they have reached it."""
-    repeater: CancellationRepeater | None = None
-    """None from Python 3.12, whose ``wait_for`` drops no cancellation."""
     timer: asyncio.TimerHandle | None = None
     is_late: bool = False
     """True if an ancestor has used up the session timeout, so that timeouts do not add up."""
@@ -105,7 +97,6 @@ class HolderScope(Protocol):
     has_seen_loss: bool
 
     def is_shielded(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
-    def is_notified(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
     def is_exempt(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
     def mark_overdue(self, task: asyncio.Task[Any]) -> None: ...  # noqa: D102
     def cancel_again(self, task: asyncio.Task[Any]) -> bool: ...  # noqa: D102
@@ -144,7 +135,7 @@ class Backstop:
     def count_cancellations(self, reader: asyncio.Task[Any], *, is_inside: bool) -> dict[asyncio.Task[Any], int]:
         """Return ``Task.cancelling`` of the tasks that may be untracked ancestors of ``reader``, for ``track_reader``.
 
-        Those inside ``wait_for`` are certainly under the lock. Any other task may be one that a handler is about to
+        The awaited tasks are certainly under the lock. Any other task may be one that a handler is about to
         cancel. Those are counted just before the steps that the block's cancellation schedules, so that a task which
         anything else cancels is spared. They are counted at once if the block has started ``reader``, and a step under
         the lock is already scheduled, because that step precedes any new callback.
@@ -152,10 +143,9 @@ class Backstop:
         counts: dict[asyncio.Task[Any], int] = {}
         tasks = [task for task, state in self._states.items() if state.is_under_lock]
         while tasks:
-            # ``get_coro`` of a task that has ended eagerly crashes Python 3.12.3.
             if (task := tasks.pop()) not in counts and not task.done():
                 counts[task] = task.cancelling()
-                tasks += [*loops.find_tasks_in_wait_for(task), *loops.find_awaited_tasks(task)]
+                tasks += loops.find_awaited_tasks(task)
 
         def count_others() -> None:
             counts.update({each: each.cancelling() for each in asyncio.all_tasks() if each not in counts})
@@ -188,8 +178,6 @@ class Backstop:
         if (state := self._states.get(task)) is None:
             outer_scopes = self._scope.outer_anyio_scopes if parent_scopes is None else parent_scopes
             state = self._states[task] = _TaskState(outer_scopes, is_under_lock)
-            if WAIT_FOR_DROPS_CANCELLATIONS:
-                state.repeater = CancellationRepeater(task, self._scope)
             self._follow(task, state)
             self._inspect(task, state)
         elif is_under_lock and not state.is_under_lock:
@@ -201,8 +189,6 @@ class Backstop:
         # A task's ``repr``, which AnyIO and asyncio's log use, has the arguments of each ``partial`` among its
         # callbacks. With tasks as arguments, it would take exponential time in a chain.
         follow_step(task, lambda waiter=None: self._on_step(task, state, waiter))
-        if state.repeater is not None:
-            try_probe(state.repeater.watch_next_step, default=None)
 
     def _has_left(self, task: asyncio.Task[Any], state: _TaskState) -> bool:
         return task.done() or (self._has_block_exited and (task is self._holder or not state.is_under_lock))
@@ -220,17 +206,7 @@ class Backstop:
             state.failing_child = None
             if state.is_under_lock and task.cancelling():
                 self._cancel(task)
-        try_probe(self._repeat_dropped_cancellation, task, state, default=None)
         self._follow(task, state)
-
-    def _repeat_dropped_cancellation(self, task: asyncio.Task[Any], state: _TaskState) -> None:
-        if state.repeater is None or state.is_overdue:
-            return
-        is_under_lost_lock = state.timer is not None and bool(self._lock.hold.loss_reason())
-        if state.repeater.repeat_if_due(is_under_lost_lock=is_under_lost_lock):
-            # A task that a new ``wait_for`` has just started receives the repetition, and may drop it too.
-            for child in loops.find_tasks_in_wait_for(task):
-                self._start_timeout(child)
 
     def _inspect(self, task: asyncio.Task[Any], state: _TaskState) -> None:
         """Inspect ``task`` and its new descendants. A call from within an inspection only extends the queue.

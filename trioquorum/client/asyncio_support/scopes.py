@@ -2,7 +2,7 @@
 
 Two things must never happen: cleanup is interrupted, or code keeps running without its lock. Cancelling every
 ``await``, as AnyIO does, causes the first. Cancelling only once causes the second, because ordinary code swallows a
-cancellation by accident, for example in ``asyncio.wait_for`` or while it awaits a helper task that it has cancelled.
+cancellation by accident, for example while it awaits a helper task that it has cancelled.
 
 A block that holds a lock therefore passes through three states:
 
@@ -23,7 +23,6 @@ This layer gets no further probe or rule. Add an idiom that it cannot stop to th
 """
 
 import asyncio
-import sys
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
@@ -62,7 +61,6 @@ class OneShotScope:
         self._backstop: Backstop | None = None
         self.has_seen_loss = self._was_seen_in_gather = self._is_overdue = False
         self._exempt_errors: list[BaseException] = []
-        self._task_groups: dict[int, object] = {}  # by id, those that the task has awaited while a scope was cancelled
         self._earlier_tasks: set[asyncio.Task[Any]] = set()  # the tasks that existed when the task saw the loss
         self._notified_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()  # the other tasks that have seen the loss
 
@@ -74,8 +72,7 @@ class OneShotScope:
             self._stack = []
             self._ENTERED.set(self._stack)
         self._stack.append(self)
-        self._task_groups = self._stack[0]._task_groups
-        self._baseline = self._count_cancellations(task)
+        self._baseline = task.cancelling()
         self.outer_anyio_scopes: set[Any] | None = try_probe(loops.find_anyio_scopes, task, default=None)
         if self._lock is not None:
             self._block = current_scopes()[-1]  # The tasks that start inside the block inherit it.
@@ -99,7 +96,6 @@ class OneShotScope:
     def _deliver(self, task: asyncio.Task[Any]) -> None:
         if task is asyncio.current_task():  # A running task cannot be inspected.
             return
-        try_probe(self._record_awaited_group, task, default=None)
         enclosed = self._stack[self._stack.index(self) :]
         for each in enclosed:
             if each._backstop is not None:
@@ -108,26 +104,21 @@ class OneShotScope:
             interrupted = [each for each in self._stack if not each._interrupted]
             for each in interrupted:
                 each._interrupted, each._baseline = interrupted, self._baseline
-            if sys.version_info >= (3, 13):
-                for child in try_probe(loops.find_children_of_open_groups, task, default=set()):
-                    child.add_done_callback(lambda done: self._withdraw_if_child_saw_loss(task, interrupted, done))
+            for child in try_probe(loops.find_children_of_open_groups, task, default=set[Any]()):
+                child.add_done_callback(lambda done: self._withdraw_if_child_saw_loss(task, interrupted, done))
             cancel_task(task)
         if self._interrupted:
             for each in enclosed:
                 if each._interrupted and each._backstop is not None:
                     each._backstop.start_holder_timeout()
 
-    def _record_awaited_group(self, task: asyncio.Task[Any]) -> None:
-        if (group := loops.find_awaited_task_group(task)) is not None and not _handles_cancellation(task):
-            self._task_groups[id(group)] = group
-
     def _withdraw_if_child_saw_loss(
         self, task: asyncio.Task[Any], interrupted: list["OneShotScope"], child: asyncio.Task[Any]
     ) -> None:
         """Withdraw the cancellation if a task group will raise the loss in its place.
 
-        From Python 3.13, a group with a failed child repeats a cancellation, which would interrupt the cleanup after
-        the group. Its other children have been cancelled by then.
+        A group with a failed child repeats a cancellation, which would interrupt the cleanup after the group. Its
+        other children have been cancelled by then.
         """
         error = find_error(child)
         if interrupted and error is not None and any(each._is_loss(error) for each in self._stack):
@@ -135,22 +126,16 @@ class OneShotScope:
             task.uncancel()
             self._record_seen_loss()
 
-    def _count_cancellations(self, task: asyncio.Task[Any]) -> int:
-        """Return ``Task.cancelling`` without the cancellations of task groups, which the program did not send."""
-        leaks = (try_probe(loops.has_leaked_cancellation, each, default=False) for each in self._task_groups.values())
-        return task.cancelling() - sum(leaks)
-
     def _may_interrupt(self, task: asyncio.Task[Any]) -> bool:
         if not loops.is_unwinding(task):  # Code that swallows a cancellation leaves the count too high.
-            self._baseline = self._count_cancellations(task)
+            self._baseline = task.cancelling()
         errors = loops.find_handled_errors(task)  # A child task or a thread may have raised the loss.
         if any(each._is_loss(error) for each in self._stack for error in errors):
             self._record_seen_loss()
         if any(each._postpones_cancellation(task) for each in self._stack):
             return False
-        is_cancelled = self._count_cancellations(task) > self._baseline
-        is_group_failing = loops.has_leaked_cancellation(loops.find_awaited_task_group(task))
-        return not (is_cancelled or is_group_failing or self.is_shielded(task))
+        is_cancelled = task.cancelling() > self._baseline
+        return not (is_cancelled or self.is_shielded(task))
 
     def _postpones_cancellation(self, task: asyncio.Task[Any]) -> bool:
         """Return whether the cancellation must wait, because ``task`` has seen the loss and may be cleaning up."""
@@ -174,11 +159,6 @@ class OneShotScope:
         """Return whether ``task`` is inside an AnyIO shield that was entered within this scope."""
         outer_scopes = self.outer_anyio_scopes
         return outer_scopes is not None and any(each.shield for each in loops.find_anyio_scopes(task) - outer_scopes)
-
-    def is_notified(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether ``task``, which is the holder or another task, has seen the loss of a lock of the holder."""
-        scopes = (self, *self._stack)  # A scope that has exited is no longer on the stack.
-        return any(each.has_seen_loss if task is each._task else task in each._notified_tasks for each in scopes)
 
     def _is_loss(self, error: BaseException) -> bool:
         """Return whether ``error`` reports the loss of this scope's lock."""
@@ -209,7 +189,7 @@ class OneShotScope:
         if backstop.is_tracking(reader):
             if loops.is_gathered(reader) or loops.awaits_gather(task):
                 loop.call_soon(self._cancel_if_failed, reader)  # This runs before the reader's done callbacks.
-        elif loops.is_gathered(reader):  # Python 3.11's ``wait_for`` needs one turn to pass the cancellation on.
+        elif loops.is_gathered(reader):  # A handler needs one turn to pass the cancellation on to a bare task.
             counts = backstop.count_cancellations(reader, is_inside=self._is_innermost_block())
             self._was_seen_in_gather = True
             self.cancel()
@@ -261,7 +241,7 @@ class OneShotScope:
             return False
         task.uncancel()
         for each in self._interrupted:
-            each._baseline = self._count_cancellations(task)
+            each._baseline = task.cancelling()
         return cancel_task(task)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
@@ -281,7 +261,7 @@ class OneShotScope:
             task.uncancel()
         elif self._interrupted:
             self._interrupted.remove(self)
-        if self._count_cancellations(task) <= self._baseline:
+        if task.cancelling() <= self._baseline:
             return is_caught and isinstance(error, asyncio.CancelledError)
         has_failed_in_cleanup = error is not None and isinstance(error.__context__, asyncio.CancelledError)
         if (cancelled or has_failed_in_cleanup) and (error is None or is_session_failure(error)):

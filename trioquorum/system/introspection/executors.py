@@ -27,7 +27,7 @@ def executor_observers() -> set[Observer] | None:
     if not isinstance(hook := loop.run_in_executor, _Hook):
         try:
             hook = loop.run_in_executor = _Hook(loop)
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             consequence = "any executor thread delays a release by up to one session timeout"
             report_unknown_layout(f"the event loop {type(loop).__name__}", consequence)
             return None

@@ -8,7 +8,7 @@ import gc
 import sys
 import time
 from collections.abc import Callable, Iterator
-from types import BuiltinFunctionType, CoroutineType, FunctionType, GetSetDescriptorType, MemberDescriptorType
+from types import BuiltinFunctionType, FunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any, Final
 
 from trioquorum.system.introspection import find_imported, report_unknown_layout
@@ -166,14 +166,6 @@ def _find_asyncio_groups(task: Any) -> Iterator[object]:
     return (each for frame in _walk_frames(task) for each in frame if issubclass(type(each), kind))
 
 
-def has_leaked_cancellation(group: object) -> bool:
-    """Return whether an ``asyncio.TaskGroup`` whose body has ended normally has left ``Task.cancelling`` too high.
-
-    A group cancels its parent task when a child fails. Before Python 3.13, it then omits the call of ``uncancel``.
-    """
-    return sys.version_info < (3, 13) and bool(get_attribute(group, "_parent_cancel_requested"))
-
-
 def find_group_children(group: object) -> list[Any]:
     """Return the tasks for which an ``asyncio.TaskGroup`` still waits."""
     return list(get_attribute(group, "_tasks") or ())
@@ -224,10 +216,7 @@ def find_cancelled_children(task: Any) -> list[Any]:
 
 def find_awaited_tasks(task: Any) -> list[Any]:
     """Return the tasks that an asyncio task awaits directly or in ``gather``, including those that have ended."""
-    return _find_tasks_of([getattr(task, "_fut_waiter", None)])
-
-
-def _find_tasks_of(futures: list[Any]) -> list[Any]:
+    futures: list[Any] = [getattr(task, "_fut_waiter", None)]
     tasks, visited = [], set()
     while futures:  # The children of ``gather`` can be other calls of ``gather``.
         if (identity := id(future := futures.pop())) in visited:
@@ -238,15 +227,6 @@ def _find_tasks_of(futures: list[Any]) -> list[Any]:
         elif type(children := get_attribute(future, "_children")) is list:
             futures += reversed(children)
     return tasks
-
-
-def find_tasks_in_wait_for(task: Any) -> list[Any]:
-    """Return the tasks that ``asyncio.wait_for`` runs for a suspended task. Python 3.11 awaits them only indirectly."""
-    asyncio = sys.modules["asyncio"]
-    coroutines = (each for each in list_coroutines(task) if type(each) is CoroutineType)
-    calls = (each for each in coroutines if each.cr_code is asyncio.tasks.wait_for.__code__)
-    referents = (each for call in calls for each in gc.get_referents(call))
-    return _find_tasks_of([each for each in referents if get_attribute(each, "_asyncio_future_blocking") is not None])
 
 
 def is_runnable(task: Any) -> bool:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import dis
-import gc
-import operator
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
-from functools import partial
 from types import FrameType
 from typing import Any, Final
 
 from trioquorum.system.introspection import find_imported, report_unknown_layout
 
-WITH_OPCODES: Final = frozenset(dis.opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in dis.opmap)
+WITH_OPCODES: Final = frozenset(code for name, code in dis.opmap.items() if name == "LOAD_SPECIAL")
 
 _PROBE: Final[ContextVar[None]] = ContextVar("trioquorum.client.probe")
 """Stores nothing. Its tokens are valid only in their own context, which distinguishes a context from its copies."""
@@ -54,7 +51,7 @@ class Party:
         assert self._token is not None
         try:
             _PROBE.reset(self._token)
-        except (ValueError, RuntimeError):
+        except ValueError, RuntimeError:
             return False
         self._token = _PROBE.set(None)
         return True
@@ -66,7 +63,7 @@ class Party:
             return task is None or (task.done() if hasattr(task, "done") else task.coro.cr_frame is None)
         if self._job is None or not self._thread.is_alive():
             return not self._thread.is_alive()
-        stack = read_stack(call_without_gc(sys._current_frames).get(self._thread.ident or 0))
+        stack = read_stack(sys._current_frames().get(self._thread.ident or 0))
         # A job delivers its result before its frame returns.
         return self._job not in stack or module_of(stack[stack.index(self._job) - 1]) == "concurrent.futures._base"
 
@@ -108,17 +105,8 @@ def read_stack(frame: FrameType | None) -> list[FrameType]:
     stack = []
     while frame is not None:
         stack.append(frame)
-        frame = call_without_gc(partial(getattr, frame, "f_back"))
+        frame = frame.f_back
     return stack
-
-
-def call_without_gc(builtin: Callable[[], Any]) -> Any:
-    """Call a built-in function that reads another thread's frames, and let no garbage collection interrupt it.
-
-    Python 3.11 collects inside allocations. A finalizer may then release the GIL, and the interpreter crashes if the
-    other thread leaves the frame meanwhile. No bytecode runs between the three calls, so no thread sees the setting.
-    """
-    return list(map(operator.call, (gc.disable, builtin, gc.enable)))[1] if gc.isenabled() else builtin()
 
 
 def module_of(frame: FrameType) -> str:

@@ -7,12 +7,11 @@ import sys
 import threading
 from collections.abc import Iterable
 from contextvars import Context
-from functools import partial
 from types import FrameType, MethodType
 from typing import Any, Final
 
 from trioquorum.system.introspection import find_imported, report_unknown_layout
-from trioquorum.system.introspection.parties import call_without_gc, find_pool_job, module_of, read_stack
+from trioquorum.system.introspection.parties import find_pool_job, module_of, read_stack
 
 TRIO_THREAD_CACHE: Final = "trio._core._thread_cache"
 
@@ -36,7 +35,7 @@ def find_jobs(threads: Iterable[threading.Thread] | None = None, *, with_executo
         return {}
     # Before the stacks are read, so that no job starts unseen.
     jobs: Jobs = dict.fromkeys(each for each, worker in workers.items() if _has_unstarted_job(worker))
-    frames = call_without_gc(sys._current_frames)
+    frames = sys._current_frames()
     for thread in threads:
         innermost = frames.get(thread.ident or 0)
         if thread in workers and thread not in jobs:
@@ -63,7 +62,7 @@ def _has_unstarted_job(worker: Any) -> bool:
 
 
 def _read_anyio_job(thread: Any, stack: list[FrameType]) -> Jobs:
-    if any(module_of(frame) == "queue" and _read_locals(frame).get("self") is thread.queue for frame in stack):
+    if any(module_of(frame) == "queue" and frame.f_locals.get("self") is thread.queue for frame in stack):
         return {thread: None} if thread.queue.unfinished_tasks else {}
     return {thread: _find_context(stack, "anyio.")} if stack else {}
 
@@ -78,13 +77,7 @@ def _read_trio_job(thread: threading.Thread, stack: list[FrameType]) -> Jobs:
 
 def _find_context(stack: list[FrameType], package: str) -> Context | None:
     frames = (frame for frame in reversed(stack) if module_of(frame).startswith(package))
-    return next(
-        (each for frame in frames for each in tuple(_read_locals(frame).values()) if type(each) is Context), None
-    )
-
-
-def _read_locals(frame: FrameType) -> Any:
-    return call_without_gc(partial(getattr, frame, "f_locals"))
+    return next((each for frame in frames for each in tuple(frame.f_locals.values()) if type(each) is Context), None)
 
 
 def report_unknown_worker() -> None:
