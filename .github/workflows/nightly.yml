@@ -23,9 +23,12 @@ jobs:
         with:
           fetch-depth: 0 # The upgrade tests run earlier commits.
       - run: git config --global --add safe.directory "$PWD"
-      - uses: mamba-org/setup-micromamba@v2
+      - id: toolchain
+        uses: mamba-org/setup-micromamba@v2
         with:
+          environment-file: ops/ci/toolchain.yml
           init-shell: none
+      - run: echo "${{ steps.toolchain.outputs.environment-path }}/bin" >>"$GITHUB_PATH"
       - run: .ci/install
       - run: ops/nightly
       - if: always()

@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - if: github.ref_type == 'tag'
         run: ops/packaging/release --check "$GITHUB_REF_NAME"
       - run: python -m pip install -c ops/ci/constraints.txt build twine
@@ -32,14 +32,13 @@ jobs:
           path: dist/*
 
   test-pure:
-    name: test the pure wheel on ${{ matrix.os }}, Python ${{ matrix.python }}
+    name: test the pure wheel on ${{ matrix.os }}
     needs: pure
     runs-on: ${{ matrix.os }}
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.15"]
     defaults:
       run:
         shell: bash
@@ -47,7 +46,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - uses: actions/download-artifact@v7
         with:
           name: dist-pure
@@ -69,7 +68,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install -c ops/ci/constraints.txt cibuildwheel
       # [tool.cibuildwheel] in pyproject.toml selects the Pythons and the tests.
       - run: python -m cibuildwheel --output-dir dist

@@ -11,7 +11,7 @@ from typing import Final, Literal
 import msgspec
 
 SOURCES: Final = Path(__file__).parent / "load_generator"
-COMPILER_FLAGS: Final = ("-std=gnu11", "-O2")
+COMPILER_FLAGS: Final = ("-std=gnu23", "-O2")
 NO_COMPILER: Final = "the load generator needs a C compiler, and none is on PATH (Debian: apt-get install gcc)"
 ENDING_S: Final = 30.0
 """Timeout for a generator to exit after its last output line; it bounds its earlier waits itself."""

@@ -137,7 +137,7 @@ def open_session(port: int, timeout_ms: int = 30_000, timeout_s: float = 10.0) -
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.sendall(connect_frame(Session(), timeout_ms))
         return sock, connected(receive_frame(sock))
-    except (OSError, ServerRefused):
+    except OSError, ServerRefused:
         sock.close()
         raise
 

@@ -105,7 +105,7 @@ def _write_through_failover(write: Write, ended: threading.Event) -> tuple[int, 
                 failed_calls += 1
             elif is_after_the_end:
                 return 0, failed_calls
-        except (ConnectionError, HTTPException, wire.ServerRefused):
+        except ConnectionError, HTTPException, wire.ServerRefused:
             return 1, failed_calls + 1
 
 

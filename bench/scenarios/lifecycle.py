@@ -147,7 +147,7 @@ def until_served(servers: ZooKeepers, i: int, path: str) -> float:
         except TimeoutError:
             patience_s *= 2
             continue
-        except (OSError, wire.ServerRefused):
+        except OSError, wire.ServerRefused:
             # Rejecting connections costs a starting server CPU time, so poll only often enough for an error of 1 %.
             time.sleep(max(JOIN_POLL_S, (time.perf_counter() - began) / 100))
             continue

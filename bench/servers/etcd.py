@@ -102,7 +102,7 @@ class Etcd(Servers):
             with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", body, timeout=timeout_s) as answer:
                 found: bytes = answer.read()
                 return found
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return b""
 
     def make_ready(self, workload: Workload) -> None:

@@ -66,7 +66,7 @@ class PySyncObj(Servers):
         try:
             with ExitStack() as stack:
                 found: str | None = tell(self.reach(stack, self.peers[i].client, MODE_TIMEOUT_S), "mode")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return "standalone" if found and len(self.peers) == 1 else found
 

@@ -129,19 +129,6 @@ def _find_slowly_linted_files() -> list[str]:
     return [str(file.relative_to(ROOT)) for file in files if re.search(b"yield|create_task", file.read_bytes())]
 
 
-def newest(night: Night) -> Iterator[Step]:
-    """The tests of the client, TLS and the command line, and the asyncio idioms, on the newest Python.
-
-    CI runs only a sample there.
-    """
-    for number in night.slices(4):
-        options = f"-q --numprocesses=0 --randomly-seed={night.seed} -m 'not long' --slice={number}/4"
-        yield Step(str(number), f"env CI=1 ops/ci/newest {options}", realtime=True)
-        idioms = "-m realtime -k 'test_lost_locks and (asyncio or uvloop)'"
-        command = f"env CI=1 ops/ci/newest -q --numprocesses=0 --nightly --slice={number}/4 {idioms}"
-        yield Step(f"lost locks {number}", command, realtime=True)
-
-
 def arm(_night: Night) -> Iterator[Step]:
     """The tests of an installed pure Python wheel, on Linux for arm64 under QEMU."""
     yield Step("installed", "ops/ci/arm", realtime=True)
@@ -261,7 +248,6 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "bench": bench,
     "tools": tools,
     "zookeeper-3.10": zookeeper_3_10,
-    "newest": newest,
     "arm": arm,
 }
 """In the order in which they start: long steps come first, so that both cores finish at about the same time."""

@@ -44,7 +44,7 @@ def missing_tool() -> str | None:
     if shutil.which(compiler) is None:
         return f"there is no C compiler ({compiler})"
     if not Path(headers, "Python.h").is_file():
-        return "the Python headers are missing (Debian: python3-dev)"
+        return "the Python headers are missing"
     trial = [compiler, *options, f"-I{headers}", "-fsyntax-only", "-x", "c", "-"]
     ran = subprocess.run(trial, input="#include <Python.h>\n", capture_output=True, text=True, check=False)
     if ran.returncode != 0:
@@ -75,7 +75,7 @@ class CompiledWheel(BuildHookInterface[Any]):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile in a temporary directory. Editable installs stay pure: extension modules would hide later edits."""
-        cached = __spec__.cached if __spec__ else None  # Python 3.15 has no __cached__
+        cached = __spec__.cached if __spec__ else None
         with contextlib.suppress(OSError):  # Remove the bytecode that importing this file left in the source tree.
             if cached:
                 Path(cached).unlink()

@@ -18,7 +18,7 @@ LINK = re.compile(rf"(?<!!)\[((?:[^\[\]]|\[[^\]]*\])*)\]{_TARGET}")
 CODE_BLOCK = re.compile(r"(^```.*?^```$)", re.DOTALL | re.MULTILINE)
 CHECKOUT_INSTRUCTIONS = re.compile(r"<!-- checkout instructions.*?<!-- end of checkout instructions -->", re.DOTALL)
 PYPI_INSTRUCTIONS = """\
-You need Python 3.11 or newer. Run these commands in a virtual environment:
+You need Python 3.15 or newer. Run these commands in a virtual environment:
 
 ```sh
 pip install 'trioquorum[testing]'

@@ -40,20 +40,6 @@ def test_function_length_is_limited() -> None:
     assert long == []
 
 
-def test_except_star_raises_no_new_exception() -> None:
-    """Python 3.11.2 wraps such an exception in a group, which the caller's ``except`` does not catch.
-
-    A bare ``raise`` behaves the same in all versions. Raise any other exception after the ``try`` statement.
-    """
-    found: list[str] = []
-    for file in modules(*PACKAGES, "ops", "bench"):
-        if "except*" in (source := file.read_text()):
-            statements = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.TryStar))
-            inside = (node for each in statements for handler in each.handlers for node in ast.walk(handler))
-            found += [f"{name(file)}:{node.lineno}" for node in inside if isinstance(node, ast.Raise) and node.exc]
-    assert found == []
-
-
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests", "ops", "bench"])
 def test_no_machine_specific_paths(folder: str) -> None:
     """A path of somebody's home or checkout works there only."""

@@ -34,7 +34,7 @@ def test_every_night_runs_every_campaign_without_retries(campaign):
 
 @pytest.mark.parametrize("nights", [ROTATION, [Night(FIRST, full=True)]], ids=["rotation", "all"])
 def test_every_slice_file_and_stage_is_covered(nights):
-    for campaign in ("tests", "mutation", "upstream", "zookeeper-3.10", "newest"):
+    for campaign in ("tests", "mutation", "upstream", "zookeeper-3.10"):
         slices = {re.search(r"--slice.(\d+)/(\d+)", command).groups() for command in commands(campaign, *nights)}
         (count,) = {count for _, count in slices}
         assert sorted(int(number) for number, _ in slices) == list(range(1, int(count) + 1))

@@ -1,4 +1,4 @@
-"""Whole simulated runs: a seed repeats them byte for byte, on every Python and hash seed; faults of each kind pass."""
+"""Whole simulated runs: a seed repeats them byte for byte, with every hash seed; faults of each kind pass."""
 
 import os
 import subprocess
@@ -67,18 +67,6 @@ def test_trace_is_independent_of_hash_seed(seed: int) -> None:
 def test_trace_is_identical_without_epoll_and_eventfd():
     here = simulated_by(sys.executable, 3, "1")
     assert simulated_by(sys.executable, 3, "1", "import tests.kit.without_linux\n") == here
-
-
-OTHERS = list(filter(None, os.environ.get("TRIOQUORUM_PYTHONS", "").split(os.pathsep)))
-
-
-@pytest.mark.realtime
-@pytest.mark.long
-@pytest.mark.slow
-@pytest.mark.skipif(not OTHERS, reason="TRIOQUORUM_PYTHONS names no other interpreters that have trioquorum installed")
-@pytest.mark.parametrize("python", OTHERS)
-def test_trace_is_identical_across_python_versions(python: str) -> None:
-    assert simulated_by(python, 4, "3") == simulated_by(sys.executable, 4, "4")
 
 
 @pytest.mark.long

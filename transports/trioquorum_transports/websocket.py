@@ -86,7 +86,7 @@ class WebSocketListener:
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             return await self._links.receive()
-        except (trio.ClosedResourceError, trio.EndOfChannel):
+        except trio.ClosedResourceError, trio.EndOfChannel:
             raise LinkClosed(f"{self._address}: the listener was closed") from None
 
     async def aclose(self) -> None:
@@ -296,7 +296,7 @@ async def bind(address: Address) -> tuple[list[trio.SocketListener], Address]:
 
 
 def _system_tls() -> ssl.SSLContext:
-    """Return a context that trusts the system's CAs, without the strict checks that Python 3.13 turned on."""
+    """Return a context that trusts the system's CAs, without the strict checks of Python's default context."""
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

@@ -34,7 +34,7 @@ def parse_arguments(command: Callable[..., object], words: Sequence[str]) -> dic
         parameters = [_Parameter(each) for each in inspect.signature(command).parameters.values()]
         _assign_words(parameters, words)
         return {each.name: each.resolve() for each in parameters}
-    except (_NeedsTyper, typer.BadParameter):
+    except _NeedsTyper, typer.BadParameter:
         return None
 
 

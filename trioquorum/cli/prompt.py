@@ -198,7 +198,7 @@ class Prompt:
             return [f"{name} " for name in options if name.startswith(text) and name.startswith("--")]
         try:
             return self._thread.run(partial(paths, self._client, text))
-        except (TrioquorumError, ThreadEnded):
+        except TrioquorumError, ThreadEnded:
             return []
 
 

@@ -97,7 +97,7 @@ def read_owner(data_dir: Path) -> str | None:
     """Return the address of the member that last ran a peer in ``data_dir``, or None if unknown. Needs no lock."""
     try:
         return msgspec.json.decode((data_dir / DATA_FOLDER / MEMBER_FILE).read_bytes(), type=_MemberFile).address
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -117,7 +117,7 @@ def _reports(seeds: Iterator[int | Plan], choice: Choice, jobs: int) -> Generato
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         try:
             yield from _pool_reports(pool, seeds, choice, jobs * QUEUED_PER_JOB)
-        except (KeyboardInterrupt, GeneratorExit):  # do not wait for the runs in progress
+        except KeyboardInterrupt, GeneratorExit:  # do not wait for the runs in progress
             for process in active_children():
                 process.kill()
             raise

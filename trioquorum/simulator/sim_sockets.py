@@ -109,7 +109,7 @@ class SocketPort(ServedSockets):
             while True:
                 sock.feed(await sock.link.receive())
                 await sock.taken.wait()
-        except (LinkClosed, PeerProtocolError):
+        except LinkClosed, PeerProtocolError:
             sock.ended()
             await trio.lowlevel.checkpoint()
 

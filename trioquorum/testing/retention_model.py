@@ -103,7 +103,7 @@ def _is_contiguous(files: Files, zxid: int, logs: Iterable[str], newer: set[int]
             return False
         try:
             held.update(each for each, _ in parse_records(data, len(HEADER), whole=True).records)
-        except (StorageError, PeerProtocolError):
+        except StorageError, PeerProtocolError:
             return False
         last = max({last, *held})
     return newer <= held
@@ -113,7 +113,7 @@ def is_ignored_byte(data: bytes, offset: int) -> bool:
     """Return True if log readers ignore the byte at ``offset``: it is in the preallocated space."""
     try:
         return offset >= parse_records(data, len(HEADER), whole=True).at
-    except (StorageError, PeerProtocolError):
+    except StorageError, PeerProtocolError:
         return False
 
 
@@ -123,7 +123,7 @@ def last_intact_offset(name: str, data: bytes) -> int:
         return len(data)
     try:
         parsed = parse_records(data, len(HEADER), whole=True)
-    except (StorageError, PeerProtocolError):
+    except StorageError, PeerProtocolError:
         return 0
     return parsed.at - len(parsed.records[-1][1]) - RECORD_OVERHEAD_BYTES if parsed.records else 0
 

@@ -121,7 +121,7 @@ def decode_text(data: bytes, at: int) -> tuple[str | None, int]:
         end += start
         if end <= len(data):
             return data[start:end].decode(), end
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         pass
     raw, end = _decode_field(data, at, "text")
     return None if raw is None else raw.decode("utf-8", "jute"), end
@@ -147,7 +147,7 @@ def decode_valid_strs(data: bytes, at: int, count: int) -> tuple[list[str], int]
             if at > size:
                 return None
             texts.append(data[start:at].decode())
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         return None
     return texts, at
 
@@ -184,7 +184,7 @@ def decode_text_and_buffer(data: bytes, at: int) -> tuple[str | None, bytes | No
         end += start
         if end <= len(data):
             return data[text_start:text_end].decode(), data[start:end], end
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         pass
     text, at = decode_text(data, at)
     buffer, at = decode_buffer(data, at)

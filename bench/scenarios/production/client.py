@@ -215,7 +215,7 @@ class Session:
         try:
             while self._unsent:
                 del self._unsent[: self._sock.send(self._unsent)]  # With TLS, this also drives the handshake.
-        except (BlockingIOError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantWriteError:
             events |= selectors.EVENT_WRITE
         except OSError:
             pass  # The handshake needs input, or the next read reports the error.

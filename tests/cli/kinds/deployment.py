@@ -211,7 +211,7 @@ class Deployment:
             connection.request("GET", path)
             response = connection.getresponse()
             return response.status, response.read().decode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, ""
         finally:
             connection.close()

@@ -88,7 +88,7 @@ def _find_module(module: str, name: str) -> str | None:
 def _exists(module: str, name: str) -> bool:
     try:
         pkgutil.resolve_name(f"{module}.{name}")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

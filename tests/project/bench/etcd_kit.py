@@ -186,5 +186,5 @@ async def _serve(keys: Keys, spoil: Spoil, stream: trio.SocketStream) -> None:
     try:
         async for chunk in stream:
             await stream.send_all(side.receive(bytes(chunk)))
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         return

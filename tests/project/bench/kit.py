@@ -84,7 +84,7 @@ async def _serve(spoil: Spoil, znodes: Znodes, stream: trio.SocketStream) -> Non
                     return
                 out += answer
             await stream.send_all(out)
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         return
 
 

@@ -88,7 +88,7 @@ def examine(payload: bytes) -> None:
         if decode is not None:
             try:
                 decode(payload[REQUEST_HEADER.size :])
-            except (PeerProtocolError, RequestFailed):
+            except PeerProtocolError, RequestFailed:
                 pass
             except struct_error:
                 if op not in WRITES:

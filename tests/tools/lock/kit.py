@@ -68,7 +68,7 @@ def read_state(pid):
     """Return the letter for a process's state, which is "X" if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "X"
 
 

@@ -46,7 +46,7 @@ class Link:
         while core.state is State.CONNECTING:
             try:
                 await self._receive_once()
-            except (anyio.EndOfStream, anyio.BrokenResourceError):
+            except anyio.EndOfStream, anyio.BrokenResourceError:
                 if not (effects := core.interrupt_login()):
                     raise
                 for effect in effects:

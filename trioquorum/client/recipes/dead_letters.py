@@ -83,7 +83,7 @@ def _parse(znode: Contender) -> DeadLetter:
     line, _, data = znode.data.partition(b"\n")
     try:
         header = msgspec.json.decode(line, type=_Header)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return DeadLetter(str(znode), znode.data, 0, "this znode was not written by a queue")
     return DeadLetter(str(znode), data, header.deliveries, header.error)
 

@@ -213,5 +213,5 @@ def _decode(data: bytes | None, kind: type[T]) -> T | None:
     """Return the value in a znode's data, or None if the znode is empty or was overwritten with something else."""
     try:
         return msgspec.json.decode(zlib.decompress(data or b""), type=kind)
-    except (zlib.error, msgspec.DecodeError):
+    except zlib.error, msgspec.DecodeError:
         return None

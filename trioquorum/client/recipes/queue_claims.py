@@ -182,5 +182,5 @@ class EntryClaim:
 
         try:
             await self.release(cancel_delivery if self._is_counted else None)
-        except (RequestFailed, LocalProtocolError):
+        except RequestFailed, LocalProtocolError:
             await self.release()

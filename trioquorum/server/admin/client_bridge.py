@@ -46,7 +46,7 @@ class InProcessListener:
         """
         try:
             await self._offers.send(link)
-        except (trio.ClosedResourceError, trio.BrokenResourceError):
+        except trio.ClosedResourceError, trio.BrokenResourceError:
             raise LinkClosed("the peer is no longer serving clients") from None
 
     async def accept(self) -> Link:
@@ -57,7 +57,7 @@ class InProcessListener:
         """
         try:
             return await self._links.receive()
-        except (trio.ClosedResourceError, trio.EndOfChannel):
+        except trio.ClosedResourceError, trio.EndOfChannel:
             raise LinkClosed("the listener was closed") from None
 
     async def aclose(self) -> None:
@@ -205,7 +205,7 @@ class _PipeEnd:
         """
         try:
             await self._outgoing.send(bytes(frame))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise LinkClosed(f"{self.remote}: closed") from None
 
     async def receive(self) -> bytes:
@@ -216,7 +216,7 @@ class _PipeEnd:
         """
         try:
             return await self._incoming.receive()
-        except (trio.EndOfChannel, trio.ClosedResourceError):
+        except trio.EndOfChannel, trio.ClosedResourceError:
             raise LinkClosed(f"{self.remote}: closed") from None
 
     async def aclose(self) -> None:

@@ -470,5 +470,5 @@ def _mask(head: Head) -> bytes:
     output = read_parameters(head, "traceMask").get("traceMask", "")
     try:
         return int(output).to_bytes(8, "big", signed=True)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise CommandFailed(400, f"set_trace_mask requires ?traceMask= with a 64-bit integer, not {output!r}") from None

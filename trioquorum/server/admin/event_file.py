@@ -175,7 +175,7 @@ def _decode_lines(texts: list[bytes]) -> Iterator[Line]:
     for text in texts:
         try:
             yield _lines.decode(text)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             continue  # The line was cut by our seek or by a crash, or edited by hand.
 
 

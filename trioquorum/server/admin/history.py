@@ -308,7 +308,7 @@ class Histories:
                 await websockets.send(connection, msgspec.json.encode(entry) + b"\n", self._limits)
                 return
             reader = await self._read(request.to_query(), who, head.ip, follow=request.follow)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             await websockets.close(connection, websockets.MALFORMED, "malformed query", self._limits)
             return
         except CommandFailed as error:
@@ -496,7 +496,7 @@ class HistoryReader:
                 sent = self._committed()
                 try:
                     await stdin.send_all(b"%d\n" % sent)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     return
             with trio.move_on_after(COMMITTED_S):
                 await self._finished.wait()

@@ -116,7 +116,7 @@ class HttpConnection:
         has_unread_input = self._h11.their_state in (h11.SEND_BODY, h11.ERROR)
         try:
             await self._send_response(answer, close=close or has_unread_input or answer.length < 0)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
             return False
         finally:
             answer.finish()
@@ -165,7 +165,7 @@ class HttpConnection:
         """Pass the next bytes from the stream to h11, and return them; empty if the client has disconnected."""
         try:
             data = bytes(await self.stream.receive_some(RECEIVE_BYTES))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return b""
         self._h11.receive_data(data)
         return data

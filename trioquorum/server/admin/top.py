@@ -218,7 +218,7 @@ def request_paths(op: int, payload: bytes) -> list[str]:
             paths.append(part.path or "")
             if len(paths) == MULTI_PARTS_MAX:
                 break
-    except (PeerProtocolError, IndexError, ValueError):
+    except PeerProtocolError, IndexError, ValueError:
         pass
     return paths
 

@@ -142,7 +142,7 @@ async def send(connection: WebSocketConnection, message: bytes, limits: AdminLim
     try:
         with trio.fail_after(limits.send_s):
             await connection.send_message(message)
-    except (ConnectionClosed, trio.TooSlowError):
+    except ConnectionClosed, trio.TooSlowError:
         return False
     return True
 
@@ -178,7 +178,7 @@ async def read_each(
         else:
             try:
                 found = decode(message)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
                 code, reason = MALFORMED, f"malformed {what}"
             else:
                 await on_message(found)

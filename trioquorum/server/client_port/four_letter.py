@@ -136,7 +136,7 @@ def _lines(values: Mapping[str, Callable[[], object]]) -> str:
     for name, value in values.items():
         try:
             lines.append(f"{name}={printable(str(value()))}\n")
-        except (OSError, RuntimeError, KeyError):
+        except OSError, RuntimeError, KeyError:
             continue
     return "".join(lines)
 
@@ -263,7 +263,7 @@ def process_user() -> str:
     """Return the name of the user running this server, or the numeric uid."""
     try:
         return getpass.getuser()
-    except (ImportError, KeyError, OSError):  # a container's uid may have no passwd entry; Windows has no pwd
+    except ImportError, KeyError, OSError:  # a container's uid may have no passwd entry; Windows has no pwd
         return str(user_id())
 
 

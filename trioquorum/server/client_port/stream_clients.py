@@ -28,7 +28,7 @@ def remote_ip(remote: str) -> str:
     """Return the IP address in a link's ``remote``, or ``NO_IP`` if the transport has no IP addresses."""
     try:
         return str(ip_address(Address.parse(remote).host))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return NO_IP
 
 
@@ -139,7 +139,7 @@ class LinkClients:
     async def _receive(self, link: Link) -> bytes | None:
         try:
             return await link.receive()
-        except (LinkClosed, PeerProtocolError):
+        except LinkClosed, PeerProtocolError:
             await trio.lowlevel.checkpoint()
             return None
 

@@ -406,6 +406,6 @@ def _lines(data: bytes | None) -> list[str] | None:
     if len(text) > LONG_LINE and "\n" not in text.strip() and text.lstrip()[:1] in ("{", "["):
         try:
             return json.dumps(json.loads(text), indent=2, ensure_ascii=False).splitlines()
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass
     return text.split("\n") if text else []

@@ -48,7 +48,7 @@ class KnownClients:
     def _add(self, line: bytes) -> None:
         try:
             client = _decoder.decode(line).fact
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return  # A crash truncated the line.
         session = hexadecimal(client.session)
         if self._sessions is None or session in self._sessions:

@@ -78,7 +78,7 @@ def parse_moment(text: str, now_ms: int, epoch: int = 0) -> Moment:
     try:
         if len(text) <= _TEXT_CHARS_MAX:
             return _parse_number(text, epoch) or _parse_age(text, now_ms) or _parse_time(text, now_ms)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         pass
     raise ConfigError(
         f"{text[:_TEXT_CHARS_MAX]!r} is not a valid time; expected a zxid (0x100000001), a time like "
@@ -104,7 +104,7 @@ def format_time(time_ms: int | None, *, local: bool = False) -> str:
     try:
         utc = datetime.fromtimestamp(time_ms // 1000, UTC)
         here = utc.astimezone()
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{time_ms} ms"
     text = f"{utc:%Y-%m-%d %H:%M:%S}.{time_ms % 1000:03d} UTC"
     return f"{text} ({here:%Y-%m-%d %H:%M:%S %Z})" if local and here.utcoffset() else text
@@ -283,7 +283,7 @@ def _zone(name: str) -> tzinfo | None:
 def _load_zone(name: str) -> ZoneInfo | None:
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return None
 
 

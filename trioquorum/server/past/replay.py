@@ -240,7 +240,7 @@ class Replay:
         tree = _new_tree()
         try:
             digest = self._parse(file, tree).digest
-        except (CorruptSnapshot, OSError):
+        except CorruptSnapshot, OSError:
             return [], None
         zxids = [z for node in tree.nodes.values() for z in (STAT.unpack(node.stat)[0], mzxid_of(node), pzxid_of(node))]
         return zxids, None if digest is None or zxid_counter(digest.zxid) else digest.digest

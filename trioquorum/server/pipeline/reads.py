@@ -197,7 +197,7 @@ def refusal(tree: DataTree, client: ClientState, op: int, payload: bytes, rules:
             check_acl(tree.acls.get(node.acl), _REQUIRED_PERMS[op], client.auth)
     except RequestFailed as failure:
         return failure.code
-    except (PeerProtocolError, struct_error):
+    except PeerProtocolError, struct_error:
         return Code.OK
     return Code.OK
 

@@ -60,7 +60,7 @@ class Completeness:
                 disk,
                 msgspec.json.decode(await disk.read(COMPLETE_FILE), type=_File) if COMPLETE_FILE in names else None,
             )
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             return cls(disk, _File(loss=f"the file {COMPLETE_FILE} is corrupt", kind=LossKind.CORRUPT_MARKER.value))
 
     @property

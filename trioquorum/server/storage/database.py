@@ -390,7 +390,7 @@ class Database:
             gc.collect()  # The services of earlier roles refer to the tree, and are cycles.
             try:
                 await load_another()
-            except (PeerProtocolError, TruncationRefused):
+            except PeerProtocolError, TruncationRefused:
                 await self._reload()  # noqa: ASYNC120  (shielded above)
                 self.tree.last_zxid = max(self.tree.last_zxid, last_zxid)
                 raise
@@ -401,7 +401,7 @@ class Database:
         self._size_before_loading = self.tree_size
         try:
             yield
-        except (PeerProtocolError, TruncationRefused, trio.Cancelled):
+        except PeerProtocolError, TruncationRefused, trio.Cancelled:
             self._size_before_loading = None
             raise
         self._size_before_loading = None

@@ -126,7 +126,7 @@ def make_durable(folder: Path, appended: str, unflushed_bytes_max: int) -> None:
 def _flush(path: Path) -> None:
     try:
         fd = open_for_flush(path)
-    except (PermissionError, FileNotFoundError):
+    except PermissionError, FileNotFoundError:
         return  # An unreadable file is never used.
     try:
         flush_file(fd)

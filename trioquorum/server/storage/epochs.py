@@ -292,7 +292,7 @@ class Membership:
         """
         try:
             logged = parse_config(znode.decode())
-        except (ConfigError, UnicodeDecodeError):
+        except ConfigError, UnicodeDecodeError:
             await trio.lowlevel.checkpoint()
             return  # The data was restored, or has never had a leader.
         if is_initial_version(logged.version) and not (has_lists or self.initial_lists):

@@ -257,7 +257,7 @@ def _read_record(folder: Path) -> _Record | None:
     """Return the record in ``folder``. An unreadable one counts as absent, which is no evidence of anything."""
     try:
         return msgspec.convert(json.loads((folder / LAYOUT_FILE).read_bytes()), _Record)
-    except (OSError, ValueError, msgspec.ValidationError):
+    except OSError, ValueError, msgspec.ValidationError:
         return None
 
 

@@ -213,7 +213,7 @@ async def has_digest(disk: ReadableDisk, name: str, zxid: int) -> bool:
 
     try:
         await feed_snapshot(FileChunks(disk, name), name, add)
-    except (StorageError, OSError):
+    except StorageError, OSError:
         return False
     digest_mark, digest_zxid, zxid_mark, _ = _TRAILER.unpack(tail)
     return bool(digest_mark == zxid_mark == _SEAL_MARK and digest_zxid >= zxid)

@@ -97,5 +97,5 @@ def _query_dns(host: str) -> set[str] | None:
         return {record.to_text() for kind in ("A", "AAAA") for record in ask(kind)}
     except dns.resolver.NXDOMAIN:
         return set()
-    except (dns.exception.DNSException, OSError, ValueError):
+    except dns.exception.DNSException, OSError, ValueError:
         return None

@@ -125,7 +125,7 @@ def _load_fallocate() -> Callable[..., Any] | None:
         return None
     try:
         call = ctypes.CDLL(None, use_errno=True).fallocate
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None  # a statically linked Python
     call.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_longlong, ctypes.c_longlong)
     call.restype = ctypes.c_int

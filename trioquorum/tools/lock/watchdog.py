@@ -422,7 +422,7 @@ def signal_process(pid: int, number: int) -> bool:
     """Send a signal to a process, or none if ``number`` is 0. Return whether it exists and may be signalled."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -103,7 +103,7 @@ def _parse_membership(conf: str) -> tuple[int | None, QuorumConfig | None]:
     parsed = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
     try:
         return int(parsed.get("serverId", "")), parse_config(text)
-    except (ValueError, ConfigError):
+    except ValueError, ConfigError:
         return None, None
 
 

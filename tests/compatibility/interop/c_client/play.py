@@ -14,7 +14,7 @@ RECORDED: Final = Path(__file__).with_name("recorded.txt")
 
 _SOURCES: Final = sorted(Path(__file__).parent.glob("*.c"))
 _HEADER: Final = Path("/usr/include/zookeeper/zookeeper.h")
-_FLAGS: Final = ("-DTHREADED", "-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1")
+_FLAGS: Final = ("-DTHREADED", "-std=gnu23", "-Wall", "-Wextra", "-Werror", "-O1")
 _SUPER: Final = "super:D/InIHSb7yEEbrWz8b9l71RjZJU="
 _RUN_S: Final = 150
 

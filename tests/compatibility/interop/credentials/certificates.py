@@ -70,7 +70,7 @@ def handshake(port, certificate=None):
         try:
             with context.wrap_socket(sock) as secured:
                 return x509.load_der_x509_certificate(secured.getpeercert(binary_form=True))
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             return None
 
 

@@ -221,7 +221,7 @@ class Network:
                     await stream.send_all(word.encode())
                     async for chunk in stream:
                         answer += chunk
-            except (OSError, trio.BrokenResourceError):
+            except OSError, trio.BrokenResourceError:
                 return ""
             return answer.decode()
         return ""

@@ -62,11 +62,10 @@ def _unpack_source(directory):
 
 
 def install_nightly_clients():
-    """Download the newest Java client, and build the Rust holder. Installs Debian's Cargo if the machine has none."""
-    packages = [*RUST_PACKAGES, *([] if shutil.which("cargo") else ["cargo-web"])]
-    if attempt("dpkg-query", "--status", *packages).returncode != 0:
+    """Download the newest Java client, and build the Rust holder."""
+    if attempt("dpkg-query", "--status", *RUST_PACKAGES).returncode != 0:
         run("apt-get", "update", "-qq")
-        run("apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages, timeout_s=BUILD_TIMEOUT_S)
+        run("apt-get", "install", "-y", "-qq", "--no-install-recommends", *RUST_PACKAGES, timeout_s=BUILD_TIMEOUT_S)
     options = ("--manifest-path", HERE / "rust_holder/Cargo.toml", "--target-dir", RUST_HOLDER.parents[1])
     run("cargo", "build", "--locked", *options, timeout_s=BUILD_TIMEOUT_S)
     shutil.rmtree(JAVA_CLIENT, ignore_errors=True)  # It may have the libraries of an earlier version.

@@ -46,7 +46,7 @@ def get(url):
             connection.request("GET", parts.path)
             response = connection.getresponse()
             return response.read().decode() if response.status == HTTPStatus.OK else ""
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return ""
 
 

@@ -102,7 +102,7 @@ class LinkMonitor:
         """Return False if the server list of ``sid`` does not have this peer as a voter, as while an ensemble grows."""
         try:
             return self._election.my_id in parse_config(self._server_lists[sid]).voters
-        except (KeyError, ConfigError):
+        except KeyError, ConfigError:
             return True
 
     def _report_slow_links(self, stats: ServerStats, limit_s: float) -> None:

@@ -303,7 +303,7 @@ class ElectionMesh:
             self._refusals.denied(peer.sid, str(address), str(error))
             await trio.lowlevel.checkpoint()
             return
-        except (LinkClosed, trio.TooSlowError):
+        except LinkClosed, trio.TooSlowError:
             await trio.lowlevel.checkpoint()
             return  # Normal: the peer may be down for days.
         async with aclosing(link):
@@ -322,7 +322,7 @@ class ElectionMesh:
                 await request_call_back(link, self.dialects, peer, self._hello)
             except CallRefused as error:
                 self._log_denial(peer, str(error))
-            except (LinkClosed, PeerProtocolError):
+            except LinkClosed, PeerProtocolError:
                 return
 
     def _log_denial(self, peer: MeshPeer, reason: str) -> None:

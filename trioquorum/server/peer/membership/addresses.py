@@ -186,6 +186,6 @@ async def _ips(address: Address) -> list[str]:
     for place in address.places:
         try:
             found += [str(name[0]).partition("%")[0] for _, name in await resolve_host(place.host, place.port)]
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             await trio.lowlevel.checkpoint()
     return list(dict.fromkeys(found))

@@ -456,6 +456,6 @@ def _is_other_restore(theirs: RestoredData | None, own: Origin) -> bool:
 
 
 def _membership_event(
-    kind: type[MembershipProposed] | type[MembershipChanged], config: QuorumConfig
+    kind: type[MembershipProposed | MembershipChanged], config: QuorumConfig
 ) -> MembershipProposed | MembershipChanged:
     return kind(version=config.version, voters=tuple(sorted(config.voters)), observers=tuple(sorted(config.observers)))

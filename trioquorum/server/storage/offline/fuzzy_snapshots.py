@@ -87,12 +87,12 @@ class ExactnessCheck:
             marker = await Completeness.load(Overlay(log_dir))
             snapshots = sorted_by_zxid(await Folder(self._snapshot.parent).list(), SNAPSHOT)
             self._written_ms = int(self._snapshot.stat().st_mtime * 1000)
-        except (StorageError, OSError):
+        except StorageError, OSError:
             return False
         self._next_snapshot = next((zxid for zxid, _ in snapshots if zxid > self._taken), None)
         try:
             has_read_all = await self._compare_logs(Folder(log_dir))
-        except (StorageError, PeerProtocolError, OSError):
+        except StorageError, PeerProtocolError, OSError:
             has_read_all = False
         if self._has_later_change:
             return False
