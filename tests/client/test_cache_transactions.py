@@ -99,6 +99,7 @@ def test_signal_handler_that_interrupts_a_read_does_not_block_the_client(monkeyp
 
 @pytest.mark.realtime
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="not applicable: Windows has no fork")
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
 def test_read_that_overlaps_the_restart_in_a_forked_child_does_not_block_later_reads(monkeypatch):
     changing, resume = threading.Event(), threading.Event()
 

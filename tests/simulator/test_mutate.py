@@ -24,9 +24,10 @@ from tests.simulator.mutate.trial import Trial, run_forked
 from trioquorum import __version__
 from trioquorum.server.process.build import BUILD
 
-pytestmark = pytest.mark.skipif(
-    __version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"
-)
+pytestmark = [
+    pytest.mark.skipif(__version__ != BUILD, reason="not applicable: nothing can be planted in compiled modules"),
+    pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning"),  # pytest-xdist has a thread.
+]
 
 
 @cache

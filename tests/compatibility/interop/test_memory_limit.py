@@ -193,7 +193,8 @@ def history_queries(server):
             url = f"http://127.0.0.1:{server.admin}/commands/tree?path={path}"
             answers.append(build_opener(ProxyHandler({})).open(url, timeout=WITHIN_S).read())
         except HTTPError as error:
-            answers.append(error.read())
+            with error:
+                answers.append(error.read())
 
     server.fill(count=20)
     query("/v0", small := [])

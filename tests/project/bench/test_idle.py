@@ -1,5 +1,6 @@
 """The idle benchmark sees the activity of every thread."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,8 @@ threading.Thread(target=work).start()
     [("os.write(fd, b'x')", False), ("os.fdatasync(fd)", True), ("os.pwritev(fd, [b'x'], 0, os.RWF_DSYNC)", True)],
 )
 def test_activity_of_a_background_thread_is_counted(call, flushes, tmp_path):
+    if "RWF_DSYNC" in call and not hasattr(os, "RWF_DSYNC"):
+        pytest.skip("not applicable: this Python was built without synchronous writes")
     with subprocess.Popen([sys.executable, "-c", BUSY_THREAD, tmp_path / "f", call], stdout=subprocess.PIPE) as process:
         try:
             process.stdout.readline()

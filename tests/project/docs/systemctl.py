@@ -4,6 +4,7 @@ It runs the ``ExecStart`` of an installed unit as the unit's user, and waits for
 no sandboxing; ``ops/nightly containers`` runs the units under a real systemd.
 """
 
+import ctypes
 import os
 import select
 import shlex
@@ -49,8 +50,8 @@ def start(unit):
 
 def stop(unit):
     pid_file = Path(f"/run/{unit}.pid")
-    process = os.pidfd_open(int(pid_file.read_text()))
-    signal.pidfd_send_signal(process, signal.SIGTERM)
+    process = ctypes.CDLL(None).pidfd_open(pid := int(pid_file.read_text()), 0)  # Some Pythons lack os.pidfd_open.
+    os.kill(pid, signal.SIGTERM)
     if not select.select([process], [], [], TIMEOUT_S)[0]:
         sys.exit(f"{unit} did not stop")
     pid_file.unlink()

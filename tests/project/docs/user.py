@@ -9,6 +9,7 @@ import subprocess
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from tests.kit.launcher import wait_until
@@ -43,8 +44,12 @@ def expect(process, shown):
 def fetch(port, path, method="GET"):
     """Return the JSON response of a local web service, or None if the request fails."""
     request = Request(f"http://127.0.0.1:{port}{path}", method=method)
-    with suppress(ConnectionError, OSError), build_opener(ProxyHandler({})).open(request, timeout=30) as response:
-        return json.load(response)
+    with suppress(OSError):
+        try:
+            with build_opener(ProxyHandler({})).open(request, timeout=30) as response:
+                return json.load(response)
+        except HTTPError as refusal:
+            refusal.close()
     return None
 
 

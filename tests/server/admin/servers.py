@@ -1,9 +1,10 @@
 """Real servers with admin ports: a standalone one in this process, and an ensemble of three processes."""
 
 import json
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from http.client import HTTPConnection
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import trio
@@ -33,10 +34,14 @@ async def server(tmp_path, **settings_more):
             listening.set()
 
     def ask(path, headers):
-        with urlopen(Request(f"http://127.0.0.1:{port}{path}", headers=headers), timeout=20) as answer:
-            return answer.read()
+        try:
+            with urlopen(Request(f"http://127.0.0.1:{port}{path}", headers=headers), timeout=20) as answer:
+                return answer.read()
+        except HTTPError as refusal:
+            refusals.enter_context(refusal)  # The caller may still read its body.
+            raise
 
-    async with trio.open_nursery() as nursery:
+    async with AsyncExitStack() as refusals, trio.open_nursery() as nursery:
         config = structs.replace(standalone(tmp_path, Address("tcp", "127.0.0.1", 0)), **settings_more)
         nursery.start_soon(run_server, config, Events(read), settings)
         with trio.fail_after(20):

@@ -288,6 +288,26 @@ def test_sync_write_flag_is_disabled_without_block_device() -> None:
     assert files.sync_write_flag(Path("/proc")) == 0
 
 
+RWF_DSYNC = 2
+
+
+@pytest.fixture
+def pwritev2(monkeypatch):
+    """Give ``os`` the C library's synchronous writes, which a Python that was built for an old glibc lacks."""
+
+    def write(fd, buffers, at, flags=0):
+        data = b"".join(buffers)
+        vector = (ctypes.c_size_t * 2)(ctypes.cast(data, ctypes.c_void_p).value, len(data))
+        if (written := ctypes.CDLL(None, use_errno=True).pwritev2(fd, vector, 1, ctypes.c_int64(at), flags)) < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return written
+
+    if not hasattr(os, "RWF_DSYNC"):
+        monkeypatch.setattr(os, "RWF_DSYNC", RWF_DSYNC, raising=False)
+        monkeypatch.setattr(os, "pwritev", write)
+
+
+@pytest.mark.usefixtures("pwritev2")
 @pytest.mark.parametrize("code", [errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM])
 def test_kernel_without_pwritev2_gets_separate_flushes(tmp_path, monkeypatch, code) -> None:
     def unsupported(*_):
@@ -299,8 +319,8 @@ def test_kernel_without_pwritev2_gets_separate_flushes(tmp_path, monkeypatch, co
     assert files.sync_write_flag(tmp_path) == 0
 
 
-@pytest.fixture(params=[0, os.RWF_DSYNC], ids=["two calls", "one call"])
-def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> int:
+@pytest.fixture(params=[0, RWF_DSYNC], ids=["two calls", "one call"])
+def flushing_write(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, pwritev2: None) -> int:
     """Run the test with and without synchronous writes, regardless of the temporary directory's file system."""
     flag: int = request.param
     monkeypatch.setattr(disk_module, "sync_write_flag", lambda _: flag)
