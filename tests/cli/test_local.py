@@ -318,7 +318,7 @@ except ChildProcessError:
     ended = subprocess.run(
         [*COMMAND, *PYTHON_C, program], capture_output=True, text=True, start_new_session=True, check=True, timeout=40
     )
-    detached = "no children\n" if hasattr(os, "pidfd_open") else ""  # as ``start_companion`` documents
+    detached = "no children\n" if sys.platform == "linux" else ""  # as ``start_companion`` documents
     assert (ended.stdout, ended.stderr) == (f"interrupted\nzookeeper\n{detached}", "")
 
 
@@ -337,7 +337,8 @@ def test_run_passes_descriptors_to_script_without_shebang(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 def test_run_stops_server_without_pidfd() -> None:
-    code = "import os; vars(os).pop('pidfd_open', None); from trioquorum.cli import main; main()"
+    code = "import os; vars(os).pop('pidfd_open', None); from trioquorum.system.platforms import libc; "
+    code += "libc.LINUX = False; from trioquorum.cli import main; main()"
     command = [*PYTHON_C, code, "run", "sh", "-c", "echo $ZOOKEEPER_PORT"]
     ended = subprocess.run(command, capture_output=True, text=True, check=True, timeout=40)
     assert not is_listening(int(ended.stdout)), "the server holds standard error until it has stopped"

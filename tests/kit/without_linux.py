@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import trio._core._io_epoll as trio_io
 
-from trioquorum.system.platforms import files, memory, sockets
+from trioquorum.system.platforms import files, libc, memory, sockets
 
 MISSING = {
     os: (
@@ -36,7 +36,7 @@ def remove() -> None:
         for name in names:
             if hasattr(module, name):
                 delattr(module, name)
-    sockets.LINUX = memory.LINUX = False
+    libc.LINUX = sockets.LINUX = memory.LINUX = False
     files._FALLOCATE = None
     # The probe for overlapping listeners assumes the bind rules of BSD; a Linux kernel would report our own listeners.
     sockets._overlapping_hosts = lambda *_: ()

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from trioquorum.system.platforms import LINUX, WINDOWS
+from trioquorum.system.platforms import LINUX, WINDOWS, libc
 from trioquorum.system.platforms.processes import LOCKS
 
 if sys.platform == "win32":
@@ -222,8 +222,8 @@ def set_owner(path: Path, uid: int, gid: int) -> None:
 @contextmanager
 def private_file(data: bytes) -> Iterator[str]:
     """Yield the path of a temporary file with ``data`` that only this user can read; in memory where possible."""
-    if hasattr(os, "memfd_create") and Path("/proc/self/fd").is_dir():
-        with os.fdopen(os.memfd_create("trioquorum-key"), "wb") as file:
+    if Path("/proc/self/fd").is_dir() and (descriptor := libc.create_memory_file("trioquorum-key")) is not None:
+        with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             yield f"/proc/self/fd/{file.fileno()}"

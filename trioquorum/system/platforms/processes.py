@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 import trio
 
-from trioquorum.system.platforms import WINDOWS
+from trioquorum.system.platforms import WINDOWS, libc
 
 if sys.platform == "win32":
     import _winapi
@@ -264,8 +264,8 @@ def start_companion(
     """
     assert sys.platform != "win32"
     pid, pidfd = os.getpid(), None
-    with suppress(AttributeError, OSError):
-        pidfd = os.pidfd_open(pid)  # type: ignore[attr-defined, unused-ignore]
+    with suppress(OSError):
+        pidfd = libc.open_pidfd(pid)
     reader, writer = os.pipe()
     if child := os.fork():
         os.close(writer)

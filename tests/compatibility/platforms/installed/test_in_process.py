@@ -112,6 +112,16 @@ def test_private_file_can_be_opened_by_another_library():
         assert file.read() == b"a\nb"
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux has files in memory")
+def test_private_file_needs_no_temporary_directory(tmp_path, monkeypatch):
+    """The systemd unit has no writable one, and a Python that was built for an old glibc lacks ``os.memfd_create``."""
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with files.private_file(b"key") as path:
+        assert Path(path).read_bytes() == b"key"
+        assert not os.get_inheritable(int(Path(path).name))
+
+
 def test_simulator_seed_matches_the_reference_platform():
     """``ops/ci/windows`` passes in the output of Linux. Without a reference, two runs on this platform are compared."""
     command = [sys.executable, Path(__file__).with_name("seed_digest.py")]
