@@ -16,6 +16,7 @@ import trio
 from trio_websocket import WebSocketRequest, wrap_client_stream, wrap_server_stream
 
 from trioquorum.errors import CallRefused, LinkClosed
+from trioquorum.system.net.system_trust import create_system_context
 from trioquorum.transport import Address, Link
 from trioquorum_transports.tcp import dial, listening_sockets
 from trioquorum_transports.tcp_link import TcpLink
@@ -203,7 +204,7 @@ class WebSocketTransport:
 
     async def _start_tls(self, stream: HandshakeStream, host: str, *, dialled: bool) -> None:
         """Start TLS and verify the remote certificate. This precedes the HTTP request, which contains the token."""
-        context = self._context(dialled=dialled) or (_system_tls() if dialled else None)
+        context = self._context(dialled=dialled) or (create_system_context() if dialled else None)
         assert context is not None
         certificate = await stream.start_tls(context, host, dialled=dialled)
         if self._peer_tls is not None:
@@ -293,10 +294,3 @@ async def bind(address: Address) -> tuple[list[trio.SocketListener], Address]:
     sockets = await listening_sockets(address)
     listening = [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in sockets]
     return listening, Address(address.scheme, address.host, sockets[0].getsockname()[1])
-
-
-def _system_tls() -> ssl.SSLContext:
-    """Return a context that trusts the system's CAs, without the strict checks of Python's default context."""
-    context = ssl.create_default_context()
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
