@@ -236,6 +236,7 @@ def test_sigstop_for_the_command_does_not_stop_the_calling_script(compare_at_ter
 def test_sigstop_for_the_foreground_group_stops_the_calling_script(compare_at_terminal):
     def act(terminal, pid):
         os.killpg(os.getpgid(pid), signal.SIGSTOP)
+        wait_until("the program stops", lambda: read_state(pid) == "T")  # Until then, it could read the shell's input.
         terminal.expect(PROMPT)
         terminal.type("fg\n")
         wait_until("the program continues", lambda: read_state(pid) != "T")
