@@ -8,6 +8,8 @@ from typing import Final
 from trioquorum.system.platforms import LINUX
 
 _MFD_CLOEXEC: Final = 1
+_SYS_PIDFD_OPEN: Final = 434
+"""The number of the system call, because glibc has a function for it only from version 2.36."""
 
 
 def create_memory_file(name: str) -> int | None:
@@ -21,10 +23,10 @@ def open_pidfd(pid: int) -> int | None:
     """Return a descriptor that becomes readable when the process exits, or None if the system has none."""
     if open_process := getattr(os, "pidfd_open", None):
         return int(open_process(pid))
-    return _open("pidfd_open", pid, 0)
+    return _open("syscall", *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
 
 
-def _open(function: str, *arguments: bytes | int) -> int | None:
+def _open(function: str, *arguments: object) -> int | None:
     call = getattr(ctypes.CDLL(None, use_errno=True), function, None) if LINUX else None
     if call is None:
         return None
