@@ -63,6 +63,12 @@ int sem_clockwait(sem_t *semaphore, clockid_t clock, const struct timespec *dead
     return real(semaphore, clock, &stretched);
 }
 
+/* A Python that was built for an old C library uses this instead of sem_clockwait. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline)
+{
+    return sem_clockwait(semaphore, CLOCK_REALTIME, deadline);
+}
+
 /* Python waits for the GIL with this function, on the monotonic clock. */
 int pthread_cond_timedwait(pthread_cond_t *condition, pthread_mutex_t *mutex, const struct timespec *deadline)
 {
@@ -76,6 +82,14 @@ ssize_t pwritev64v2(int fd, const struct iovec *parts, int count, off64_t offset
     if (flags & RWF_DSYNC)
         usleep(FLUSH_US * SLOWDOWN);
     return real(fd, parts, count, offset, flags);
+}
+
+/* A Python without RWF_DSYNC flushes with this function. */
+int fdatasync(int fd)
+{
+    FIND_REAL(fdatasync);
+    usleep(FLUSH_US * SLOWDOWN);
+    return real(fd);
 }
 
 /* A forked process inherits its parent's counts, and Cachegrind writes them to a file when that process exits. */
