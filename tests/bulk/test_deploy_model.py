@@ -99,6 +99,9 @@ def check_deploy(case, **options):
     end = whole.states[-1]
     if whole.code:
         assert len(whole.states) == 1, f"it has failed after a write: {whole.output}"
+        if case.position == "chroot" and "/top" not in start:
+            assert "there is no znode /top (the chroot)" in whole.output
+            return False
         # Only an ephemeral, or a parent's ACL with a retired scheme, can stop a superuser.
         assert case.caller != "superuser" or re.search("ephemeral|reject the ACL", whole.output), whole.output
         return False
