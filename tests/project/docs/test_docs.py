@@ -36,6 +36,7 @@ OF_OTHERS = {
     "pytest",
     "python",
     "python3",
+    "python3.15",
     "sed",
     "systemctl",
     "test",

@@ -30,7 +30,8 @@ def check_out(tmp_path_factory):
     checkout, commands = tmp_path_factory.mktemp("checkout"), tmp_path_factory.mktemp("bin")
     copy = 'git ls-files -z | tar --create --null --files-from=- --ignore-failed-read | tar --extract --directory "$0"'
     subprocess.run(["sh", "-c", copy, checkout], cwd=ROOT, check=True)
-    (commands / "python3").symlink_to(Path(sys.executable).resolve())
+    for name in ("python3", "python3.15"):
+        (commands / name).symlink_to(Path(sys.executable).resolve())
     return User(checkout, commands)
 
 
