@@ -32,6 +32,7 @@ from trioquorum.simulator.committed_history import CommittedHistory
 from trioquorum.simulator.history import Call, ClientHistory, StateChange
 from trioquorum.simulator.workloads import Bank, Ephemerals, Readers, Register, Watching, Workload
 from trioquorum.simulator.workloads.register import ACCOUNTS
+from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.wire.records import (
     ChildrenResponse,
     CreateFlag,
@@ -284,6 +285,20 @@ def test_detects_premature_session_expiry() -> None:
     story.creates(A, "/a")
     story.closes(A, time_ms=TIMEOUT_MS - 50)
     refused(story, "a session does not expire before its timeout", "last_write_ms=3", "expired_ms=9950")
+
+
+@pytest.mark.parametrize("throttled", [False, True])
+@pytest.mark.parametrize("expires_after_ms", [TIMEOUT_MS - 50, TIMEOUT_MS, TIMEOUT_MS + 2950, TIMEOUT_MS + 3000])
+def test_timeout_of_a_throttled_write_counts_from_when_it_was_sent(throttled, expires_after_ms):
+    story = two_sessions()
+    story.now, waited_ms = 2.0, 3000
+    sent_ms = WALL_CLOCK_START_MS + 2000
+    write = story.ends(story.begins(A, Op.CREATE, CreateRequest("/a", b"", ACL, 0)), None)
+    story.txn(A, write.xid, Op.CREATE, CreateTxn("/a", b"", ACL, False, 1), sent_ms + waited_ms)
+    story.closes(A, time_ms=sent_ms + expires_after_ms)
+    is_early = expires_after_ms < TIMEOUT_MS + (0 if throttled else waited_ms)
+    with pytest.raises(InvariantViolation, match="does not expire before its timeout") if is_early else nullcontext():
+        sessions.check(story.history, story.truth(), throttled=throttled)
 
 
 def test_detects_live_session_reported_as_expired() -> None:

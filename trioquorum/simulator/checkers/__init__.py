@@ -18,11 +18,12 @@ def check_history(
     clock_skew_ms: int = 0,
     events_have_zxids: bool = True,
     unused_ms: float = math.inf,
+    throttled: bool = False,
 ) -> None:
     """Check all rules that hold for every history. ``clock_skew_ms`` bounds the skew of the servers' wall clocks.
 
     Watches are checked by the zxids of their events, which ZooKeeper sends from 3.9 on. Containers that never had a
-    child may be deleted after ``unused_ms``.
+    child may be deleted after ``unused_ms``. ``throttled`` means that simulated servers ran with ``request_max``.
 
     Raises:
         InvariantViolation: a rule is violated.
@@ -30,7 +31,7 @@ def check_history(
     requests.mark_locally_answered(history, truth)
     order.check(history)
     replies.check(history, truth)
-    sessions.check(history, truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clock_skew_ms)
+    sessions.check(history, truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clock_skew_ms, throttled=throttled)
     order.check_sequences(history, truth)
     sessions.check_sweeps(truth, clock_slack_ms=sessions.CLOCK_SLACK_MS + clock_skew_ms, unused_ms=unused_ms)
     if events_have_zxids:

@@ -21,6 +21,7 @@ from trioquorum.server.storage.memory_disk import Files
 from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
 from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
 from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
+from trioquorum.testing.peer import WALL_CLOCK_START_MS
 from trioquorum.tree.acl import OPEN_ACL_ID
 from trioquorum.tree.data_tree import DataTree
 from trioquorum.tree.node import data_length
@@ -253,15 +254,28 @@ CLOCK_SLACK_MS: Final = 20
 """Allowed skew between the leaders' wall clocks when no clock has jumped."""
 
 
-def check(history: ClientHistory, truth: CommittedHistory, *, clock_slack_ms: int = CLOCK_SLACK_MS) -> None:
+def check(
+    history: ClientHistory,
+    truth: CommittedHistory,
+    *,
+    clock_slack_ms: int = CLOCK_SLACK_MS,
+    throttled: bool = False,
+) -> None:
     """Check the lifetime of every session against what its client saw, and that all remaining ephemerals have one.
+
+    ``throttled`` means that simulated servers ran with ``request_max``. A write renews its session when it arrives, but
+    gets its time when it leaves the throttle, so the timeout then counts from when the client sent the write.
 
     Raises:
         InvariantViolation: a session expired too early or was reported expired while alive, a closeSession was ignored,
             or an ephemeral has no session.
     """
+    sent_ms: dict[tuple[int, int], int] = {}
+    if throttled:
+        for call in history.all_calls():
+            sent_ms.setdefault((call.session, call.xid), WALL_CLOCK_START_MS + int(call.began_at * 1000))
     for lifetime in truth.lifetimes.values():
-        _check_expiry(lifetime, clock_slack_ms)
+        _check_expiry(lifetime, sent_ms.get((lifetime.session, lifetime.last_xid), lifetime.last_ms), clock_slack_ms)
     for record in history.sessions:
         if record.session and not is_local(
             record, truth
@@ -281,15 +295,15 @@ def is_local(record: SessionRecord, truth: CommittedHistory) -> bool:
     return truth.local and (lifetime is None or all((call.zxid or 0) < lifetime.created for call in record.calls))
 
 
-def _check_expiry(lifetime: SessionLifetime, slack_ms: int) -> None:
+def _check_expiry(lifetime: SessionLifetime, last_ms: int, slack_ms: int) -> None:
     if lifetime.closed is not None and lifetime.expired:
-        silent_ms = lifetime.closed_ms - lifetime.last_ms
+        silent_ms = lifetime.closed_ms - last_ms
         invariant(
             silent_ms + slack_ms >= lifetime.timeout_ms,
             "a session does not expire before its timeout",
             session=lifetime.session,
             timeout_ms=lifetime.timeout_ms,
-            last_write_ms=lifetime.last_ms,
+            last_write_ms=last_ms,
             expired_ms=lifetime.closed_ms,
         )
 
