@@ -61,7 +61,7 @@ class Series(msgspec.Struct, omit_defaults=True):
 def parse(output: str, build: str) -> list[Series]:
     """Collect the figures in the JSON lines of a benchmark that ran in ``build``.
 
-    A client that hangs has no value for that round. Its series is omitted, because the other rounds would flatter it.
+    A series is omitted if one of its rounds has no value, because the other rounds would flatter it.
     """
     names = {"trioquorum": build, "plain build": PURE, "java": JAVA}
     found: dict[tuple[str, str, str], list[Any]] = defaultdict(list)

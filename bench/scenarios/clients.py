@@ -11,7 +11,6 @@ clients, share one session; each waits for its reply before it sends the next re
 import argparse
 import asyncio
 import json
-import math
 import statistics
 import subprocess
 import sys
@@ -94,7 +93,8 @@ async def with_aiozk(hosts: str, tasks: int, work: str, watch: Watch) -> None:
     client = aiozk.ZKClient(hosts)
     await client.start()
     watch.start()
-    call = partial(client.get_data, PATH) if work == "get" else partial(client.set_data, PATH, DATA)
+    # Without force, aiozk sends the last version that it has seen, so concurrent writes would fail.
+    call = partial(client.get_data, PATH) if work == "get" else partial(client.set_data, PATH, DATA, force=True)
     await asyncio.gather(*(repeat(call, watch) for _ in range(tasks)))
     await client.close()
 
@@ -137,11 +137,8 @@ def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> Non
 
 
 def figures_of(command: list[str], seconds: float) -> list[float]:
-    """Run one measurement and return its figures, or NaNs if the client hangs."""
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=seconds + END_S)
-    except subprocess.TimeoutExpired:
-        return [math.nan] * 4
+    """Run one measurement and return its figures."""
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + END_S)
     return [float(each) for each in json.loads(done.stdout)]
 
 
@@ -176,10 +173,7 @@ def compare(rounds: int, seconds: float, task_counts: Sequence[int]) -> None:
     print("|---|---|---|---|---|---|---|")
     for (tasks, work, kind), figures in sorted(found.items()):
         rate, half, most, cpu = (statistics.median(column) for column in zip(*figures, strict=True))
-        words = (
-            ["hangs", "", "", ""] if math.isnan(rate) else [f"{rate:,.0f}", f"{half:.2f}", f"{most:.2f}", f"{cpu:.0f}"]
-        )
-        print(f"| {tasks:,} | {work} | {KINDS[kind]} | {' | '.join(words)} |")
+        print(f"| {tasks:,} | {work} | {KINDS[kind]} | {rate:,.0f} | {half:.2f} | {most:.2f} | {cpu:.0f} |")
 
 
 def print_ratios(found: dict[tuple[int, str, str], list[list[float]]], task_counts: Sequence[int]) -> None:
@@ -193,7 +187,7 @@ def print_ratios(found: dict[tuple[int, str, str], list[list[float]]], task_coun
                 statistics.median(ours[0] / rate for ours, rate in zip(found[tasks, work, kind], theirs, strict=True))
                 for kind in KINDS
             ]
-            words = ["hangs" if math.isnan(ratio) else f"{ratio:.2f}" for ratio in ratios]
+            words = [f"{ratio:.2f}" for ratio in ratios]
             print(f"| {tasks:,} | {work} | {' | '.join(words)} |")
 
 

@@ -1,0 +1,20 @@
+"""Every client of the comparison completes its calls, also when several tasks write the same znode."""
+
+import json
+
+import pytest
+
+from bench.scenarios import clients
+from trioquorum.testing import ZooKeeper
+
+pytestmark = [pytest.mark.realtime, pytest.mark.long]
+
+
+@pytest.mark.parametrize("work", clients.WORKS)
+@pytest.mark.parametrize("kind", clients.KINDS)
+def test_concurrent_calls_are_measured(kind, work, capsys):
+    with ZooKeeper() as server:
+        server.load({clients.PATH: clients.DATA})
+        clients.measure(kind, server.hosts, 4, work, 1.0)
+    rate, *_ = json.loads(capsys.readouterr().out)
+    assert rate > 0
