@@ -287,14 +287,18 @@ def test_detects_premature_session_expiry() -> None:
     refused(story, "a session does not expire before its timeout", "last_write_ms=3", "expired_ms=9950")
 
 
+@pytest.mark.parametrize("reuses_xid", [False, True])
 @pytest.mark.parametrize("throttled", [False, True])
 @pytest.mark.parametrize("expires_after_ms", [TIMEOUT_MS - 50, TIMEOUT_MS, TIMEOUT_MS + 2950, TIMEOUT_MS + 3000])
-def test_timeout_of_a_throttled_write_counts_from_when_it_was_sent(throttled, expires_after_ms):
+def test_timeout_of_a_throttled_write_counts_from_when_it_was_sent(throttled, reuses_xid, expires_after_ms):
     story = two_sessions()
+    earlier = story.creates(A, "/earlier")
     story.now, waited_ms = 2.0, 3000
     sent_ms = WALL_CLOCK_START_MS + 2000
     write = story.ends(story.begins(A, Op.CREATE, CreateRequest("/a", b"", ACL, 0)), None)
-    story.txn(A, write.xid, Op.CREATE, CreateTxn("/a", b"", ACL, False, 1), sent_ms + waited_ms)
+    if reuses_xid:  # Another process has resumed the session.
+        write.xid = earlier.xid
+    story.txn(A, write.xid, Op.CREATE, CreateTxn("/a", b"", ACL, False, 2), sent_ms + waited_ms)
     story.closes(A, time_ms=sent_ms + expires_after_ms)
     is_early = expires_after_ms < TIMEOUT_MS + (0 if throttled else waited_ms)
     with pytest.raises(InvariantViolation, match="does not expire before its timeout") if is_early else nullcontext():

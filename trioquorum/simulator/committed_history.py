@@ -104,7 +104,7 @@ class CommittedHistory:
             self.ends.add(header.zxid)
             lifetime.closed, lifetime.closed_ms, lifetime.expired = header.zxid, header.time_ms, header.cxid == 0
         elif lifetime is not None and lifetime.closed is None and header.type != Op.ERROR:
-            lifetime.last_ms, lifetime.last_xid = header.time_ms, header.cxid
+            lifetime.last_ms, lifetime.last_zxid = header.time_ms, header.zxid
         if header.cxid > 0:
             self.by_request.setdefault((header.session, header.cxid), []).append(txn)
 
@@ -114,14 +114,14 @@ class SessionLifetime(msgspec.Struct):
     it.
 
     Times are from the leaders' wall clocks; ``last_ms`` is the time of its last write, which a leader saw directly,
-    and ``last_xid`` identifies that write.
+    and ``last_zxid`` identifies that write.
     """
 
     session: int
     timeout_ms: int
     created: int
     last_ms: int
-    last_xid: int = 0
+    last_zxid: int = 0
     closed: int | None = None
     closed_ms: int = 0
     expired: bool = False

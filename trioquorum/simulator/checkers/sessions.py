@@ -19,6 +19,7 @@ from trioquorum.server.storage.database import Database
 from trioquorum.server.storage.log_format import HEADER, parse_records
 from trioquorum.server.storage.memory_disk import Files
 from trioquorum.server.storage.snapshot_files import LOG, sorted_by_zxid
+from trioquorum.simulator.checkers.requests import Committed
 from trioquorum.simulator.committed_history import CommittedHistory, SessionLifetime
 from trioquorum.simulator.history import Call, ClientHistory, EventReceived, SessionRecord, StateChange
 from trioquorum.testing.peer import WALL_CLOCK_START_MS
@@ -263,19 +264,18 @@ def check(
 ) -> None:
     """Check the lifetime of every session against what its client saw, and that all remaining ephemerals have one.
 
-    ``throttled`` means that simulated servers ran with ``request_max``. A write renews its session when it arrives, but
-    gets its time when it leaves the throttle, so the timeout then counts from when the client sent the write.
+    ``throttled`` means that simulated servers ran with ``request_max``. A write of the leader's own client renews its
+    session when it arrives, but gets its time when it leaves the throttle. A history does not say which server received
+    a write, so every timeout then counts from when the client sent its last write.
 
     Raises:
         InvariantViolation: a session expired too early or was reported expired while alive, a closeSession was ignored,
             or an ephemeral has no session.
     """
-    sent_ms: dict[tuple[int, int], int] = {}
-    if throttled:
-        for call in history.all_calls():
-            sent_ms.setdefault((call.session, call.xid), WALL_CLOCK_START_MS + int(call.began_at * 1000))
+    sent_ms = _send_times_ms(history, truth) if throttled else {}
     for lifetime in truth.lifetimes.values():
-        _check_expiry(lifetime, sent_ms.get((lifetime.session, lifetime.last_xid), lifetime.last_ms), clock_slack_ms)
+        last_ms = min(lifetime.last_ms, sent_ms.get(lifetime.last_zxid, lifetime.last_ms))
+        _check_expiry(lifetime, last_ms, clock_slack_ms)
     for record in history.sessions:
         if record.session and not is_local(
             record, truth
@@ -293,6 +293,16 @@ def is_local(record: SessionRecord, truth: CommittedHistory) -> bool:
     """Return whether a session began as a local one, and its client received no reply after an upgrade."""
     lifetime = truth.lifetimes.get(record.session)
     return truth.local and (lifetime is None or all((call.zxid or 0) < lifetime.created for call in record.calls))
+
+
+def _send_times_ms(history: ClientHistory, truth: CommittedHistory) -> dict[int, int]:
+    """Map the zxid of each client's write to the simulated wall-clock time at which it was sent."""
+    committed = Committed(history, truth)
+    return {
+        txn.header.zxid: WALL_CLOCK_START_MS + int(call.began_at * 1000)
+        for call in history.all_calls()
+        if (txn := committed.of(call)) is not None
+    }
 
 
 def _check_expiry(lifetime: SessionLifetime, last_ms: int, slack_ms: int) -> None:
