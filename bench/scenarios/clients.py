@@ -15,9 +15,9 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -111,14 +111,13 @@ def by_threads(client: KazooClient | blocking.Client, tasks: int, work: str, wat
             began = time.perf_counter()
             call()
 
-    threads = [threading.Thread(target=again) for _ in range(tasks)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(tasks) as pool:
+        futures = [pool.submit(again) for _ in range(tasks)]
     if isinstance(client, KazooClient):
         client.stop()
     client.close()
+    for future in futures:
+        future.result()
 
 
 def measure(kind: str, hosts: str, tasks: int, work: str, seconds: float) -> None:

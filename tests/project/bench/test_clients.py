@@ -2,9 +2,11 @@
 
 import json
 
+import kazoo.exceptions
 import pytest
 
 from bench.scenarios import clients
+from trioquorum.client import NoNodeError
 from trioquorum.testing import ZooKeeper
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -18,3 +20,9 @@ def test_concurrent_calls_are_measured(kind, work, capsys):
         clients.measure(kind, server.hosts, 4, work, 1.0)
     rate, *_ = json.loads(capsys.readouterr().out)
     assert rate > 0
+
+
+@pytest.mark.parametrize(("kind", "error"), [("threads", NoNodeError), ("kazoo", kazoo.exceptions.NoNodeError)])
+def test_failed_call_in_a_thread_fails_the_measurement(kind, error):
+    with ZooKeeper() as server, pytest.raises(error):
+        clients.measure(kind, server.hosts, 4, "get", 1.0)
