@@ -52,6 +52,23 @@ def test_leader_whose_wall_clock_is_an_hour_ahead(offsets, absent, needed, is_ow
     assert ["+3600 s" in line for line in clock.describe()] == [True] * bool(dissenters)
 
 
+@pytest.mark.parametrize("offset", [None, 0, SKEW_MS])
+@pytest.mark.parametrize(("offsets", "absent"), [({2: HOUR, 3: HOUR}, set()), ({2: None}, {3}), ({}, {2, 3})])
+def test_leader_needs_no_consent_for_a_wall_clock_that_agrees_with_the_time(offset, offsets, absent):
+    clock = Machine().clock
+    clock.offset = offset
+    assert not clock.reconcile(offsets, {2, 3} - absent, absent, bool)
+    assert (clock.dissenters, clock.offset, list(clock.describe())) == ((), 0, [])
+
+
+def test_only_a_step_beyond_the_skew_is_reported():
+    machine, steps = Machine(), []
+    machine.clock.on_step = lambda: steps.append(machine.wall_offset)
+    for machine.wall_offset in (0, SKEW_MS, HOUR, HOUR, 0):
+        machine.clock.now_ms()
+    assert steps == [HOUR, 0]
+
+
 @pytest.mark.parametrize(
     ("out_ms", "back_ms", "error_ms"), [(0, 0, 0), (500, 500, 0), (0, 2000, -1000), (0, 3000, None)]
 )
@@ -64,6 +81,23 @@ def test_reading_counts_only_if_its_round_trip_was_short(out_ms, back_ms, error_
         follower.monotonic_ms += delay_ms
         receiver.receive(reading)
     assert [end.offset for end in ends] == [None, None if error_ms is None else error_ms - 7000]
+
+
+@pytest.mark.parametrize(("age_ms", "is_kept"), [(0, True), (SKEW_MS, True), (SKEW_MS + 1, False)])
+def test_follower_keeps_the_time_of_a_recent_reading(age_ms, is_kept):
+    clock = Machine().clock
+    clock.offset = 5
+    FollowerClock(clock).receive(ClockReading(HOUR, 0, -age_ms))
+    assert clock.offset == (HOUR + age_ms // 2 if is_kept else 5)
+
+
+def test_follower_replies_to_the_first_reading_at_once_and_to_later_ones_with_the_next_ping():
+    machine = Machine()
+    machine.wall_offset = HOUR
+    follower, reading = FollowerClock(machine.clock), ClockReading(0, 7000, UNKNOWN)
+    reply = ClockReading(HOUR, 0, 7000)
+    assert (follower.receive(reading), follower.on_ping()) == (reply, None)
+    assert (follower.receive(reading), follower.on_ping(), follower.on_ping()) == (None, reply, None)
 
 
 def test_follower_forgets_the_time_under_a_leader_that_reports_none():
