@@ -124,6 +124,30 @@ async def test_memory_of_dropped_watches_is_released_only_while_writes_are_refus
     assert len(releases) <= 6
 
 
+@pytest.mark.parametrize("limit", [200 * MIB, 4000 * MIB])
+@pytest.mark.parametrize("share", [0.5, 0.92, 0.96])
+@pytest.mark.parametrize("was_full", [False, True])
+@pytest.mark.parametrize("spike", [0.6, 2])
+def test_writes_are_accepted_again_after_each_spike(limit, share, was_full, spike):
+    """The tree has ``share`` of its capacity. If it ``was_full``, the process has not shrunk since then."""
+    process = Process(limit, base=50 * MIB)
+    capacity = limit - memory_reserve(limit) - process.base
+    if was_full:
+        process.fill(MIB)
+        process.tree.data_bytes = 0
+        process.monitor.check()
+    process.tree.data_bytes = int(share * capacity)
+    for _ in range(3):
+        # Clients keep writing, and a spike leaves a little memory behind.
+        for extra in (0, int(spike * limit), int(spike * limit), 100_000, 100_000):
+            process.base = 50 * MIB + extra
+            process.monitor.check()
+            assert process.guard.closed == (extra > MIB)
+        process.tree.data_bytes += 1000
+    process.fill(MIB)
+    assert abs(process.tree.data_bytes - capacity) <= limit // 100 + 2 * MIB
+
+
 def test_growth_stops_again_if_freed_memory_cannot_be_reused():
     process = Process(1000 * MIB)
     process.fill(MIB)

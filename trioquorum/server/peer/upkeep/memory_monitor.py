@@ -12,8 +12,9 @@ Each measure is taken only if it helps. A small tree is always admitted, and so 
 host program uses the memory, refusing them frees nothing and only stops locks and elections.
 
 Memory is measured every second, whenever the tree has grown by a hundredth of the limit, and more often while clients
-are active near the limit. Deleting znodes often does not shrink the process, because the allocator keeps freed memory
-for reuse. So writes are also accepted again once the tree has shrunk by a tenth. If the process then grows, they are
+are active near the limit. Writes are accepted again as soon as the process is back at a size at which they would not
+have been refused. Deleting znodes often does not shrink the process, because the allocator keeps freed memory for
+reuse. So writes are also accepted again once the tree has shrunk by a tenth. If the process then grows, they are
 refused until the next measurement, and for good once half of the reserve is used.
 """
 
@@ -78,6 +79,7 @@ class MemoryMonitor:
         self._events = events
         # The tree that is known to fit, and the process when writes were last refused; 0 while there is ample memory.
         self._full_tree_bytes = self._full_used_bytes = 0
+        self._tolerated_bytes = 0  # the size up to which the process could have reused memory at the last refusal
         self._measured_tree_bytes = self._retained_bytes = 0
         self._reported_elsewhere = False
         self._replica_warning = ""
@@ -187,12 +189,15 @@ class MemoryMonitor:
         if self._guard.closed:
             # The clean-up itself may grow the process, but growth into half of the reserve is never accepted.
             self._full_used_bytes = min(used, used_max)
+            if used < limit - reserve or used <= min(self._tolerated_bytes, used_max):
+                return False  # A spike has passed.
             return tree_bytes > SHRUNK_FRACTION * self._full_tree_bytes or used > self._full_used_bytes
         if used < limit - reserve:
             self._full_tree_bytes = max(self._full_tree_bytes, tree_bytes)
             return False
         tolerated = self._full_used_bytes + max(limit // MEASUREMENT_STEPS, UNRELATED_BYTES)
-        if tree_bytes < self._full_tree_bytes and used <= min(tolerated, used_max):
+        self._tolerated_bytes = tolerated if tree_bytes < self._full_tree_bytes else 0
+        if used <= min(self._tolerated_bytes, used_max):
             return False  # The tree is reusing memory that deletes have freed.
         # Resetting the capacity at each refusal would let it drift towards zero, or into the reserve.
         self._full_tree_bytes, self._full_used_bytes = self._full_tree_bytes or tree_bytes, used
