@@ -30,6 +30,13 @@ DECISIONS = {
     "an inherited time while one is down": ({2: HOUR}, {3}, 1, False, (3,)),
     "an inherited time while one disagrees": ({2: HOUR, 3: 0}, set(), 1, False, (3,)),
     "a step without a quorum": ({}, {2, 3}, 1, True, (2, 3)),
+    "an inherited time, and clocks that are a little off": ({2: HOUR - 3000, 3: HOUR + 3000}, set(), 1, False, ()),
+    "an inherited time, and a clock just past halfway": ({2: HOUR, 3: HOUR // 2 + 1}, set(), 1, False, ()),
+    "an inherited time, and a clock halfway": ({2: HOUR, 3: HOUR // 2}, set(), 1, False, (3,)),
+    "an inherited time, and a clock far behind": ({2: HOUR, 3: -9 * HOUR}, set(), 1, False, (3,)),
+    "an inherited time, and a clock far ahead": ({2: HOUR, 3: 9 * HOUR}, set(), 1, False, ()),
+    "a step that only a clock far ahead resembles": ({2: 9 * HOUR, 3: 0}, set(), 1, True, (2, 3)),
+    "all other clocks are far ahead": ({2: 9 * HOUR, 3: 9 * HOUR}, set(), 1, False, (2, 3)),
     "older servers": ({}, set(), 1, False, ()),
     "an older server and one that disagrees": ({3: 0}, set(), 1, True, (3,)),
     "an older server, and a step while one is down": ({}, {3}, 1, True, ()),
@@ -38,18 +45,20 @@ DECISIONS = {
 }
 
 
+@pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("offsets", "absent", "needed", "is_own", "dissenters"), DECISIONS.values(), ids=DECISIONS)
-def test_leader_whose_wall_clock_is_an_hour_ahead(offsets, absent, needed, is_own, dissenters):
+def test_leader_whose_wall_clock_is_an_hour_off(offsets, absent, needed, is_own, dissenters, sign):
+    offsets = {sid: offset and sign * offset for sid, offset in offsets.items()}
     machine = Machine()
     clock = machine.clock
     clock.reconcile({}, set(), set(), lambda _: True)
     clock.end_term()
     if not is_own:
         FollowerClock(clock)
-    machine.wall_offset = HOUR
+    machine.wall_offset = sign * HOUR
     assert clock.reconcile(offsets, {2, 3} - absent, absent, lambda it: len(it) >= needed) == (not dissenters)
-    assert (clock.dissenters, clock.now_ms()) == (dissenters, 0 if dissenters else HOUR)
-    assert ["+3600 s" in line for line in clock.describe()] == [True] * bool(dissenters)
+    assert (clock.dissenters, clock.now_ms()) == (dissenters, 0 if dissenters else sign * HOUR)
+    assert any(f"{sign * 3600:+} s" in line for line in clock.describe()) == bool(dissenters)
 
 
 @pytest.mark.parametrize("offset", [None, 0, SKEW_MS])
@@ -58,7 +67,16 @@ def test_leader_needs_no_consent_for_a_wall_clock_that_agrees_with_the_time(offs
     clock = Machine().clock
     clock.offset = offset
     assert not clock.reconcile(offsets, {2, 3} - absent, absent, bool)
-    assert (clock.dissenters, clock.offset, list(clock.describe())) == ((), 0, [])
+    assert (clock.dissenters, clock.offset) == ((), 0)
+
+
+@pytest.mark.parametrize(("offset", "is_named"), [(None, False), (SKEW_MS, False), (SKEW_MS + 1, True), (-HOUR, True)])
+def test_leader_names_a_voter_whose_clock_differs_until_its_term_ends(offset, is_named):
+    clock = Machine().clock
+    clock.reconcile({2: 0, 3: offset}, {2, 3}, set(), bool)
+    assert ["peers [3]" in line for line in clock.describe()] == [True] * is_named
+    clock.end_term()
+    assert list(clock.describe()) == []
 
 
 def test_only_a_step_beyond_the_skew_is_reported():

@@ -17,8 +17,9 @@ class ClockMonitor:
         self._port = port
         self._send_heartbeats = send_heartbeats
         self._has_changed = trio.Event()
-        self._previous: tuple[int, ...] = ()  # the dissenters at the previous heartbeat
-        self._reported: tuple[int, ...] = ()
+        # Each is a pair of the dissenters and, if there are none, the voters with a skewed clock.
+        self._previous: tuple[tuple[int, ...], tuple[int, ...]] = (), ()  # at the previous heartbeat
+        self._reported: tuple[tuple[int, ...], tuple[int, ...]] = (), ()
 
     def compare(self) -> None:
         """Return to the wall clock if the other voters allow it."""
@@ -35,11 +36,12 @@ class ClockMonitor:
         """Compare the clocks, and warn of a disagreement that has lasted since the previous heartbeat."""
         self.compare()
         clock = self._context.clock
-        if clock.dissenters == self._previous != self._reported:
-            self._reported = clock.dissenters
-            if clock.dissenters:
-                self._context.events.emit(ClockDisagrees(ahead_ms=clock.ahead_ms, peers=clock.dissenters))
-        self._previous = clock.dissenters
+        current = clock.dissenters, () if clock.dissenters else clock.skewed
+        if current == self._previous != self._reported:
+            self._reported = current
+            if peers := clock.dissenters or clock.skewed:
+                self._context.events.emit(ClockDisagrees(ahead_ms=clock.ahead_ms, peers=peers))
+        self._previous = current
 
     async def run(self) -> None:
         """Exchange times at once after a step of the wall clock or a jump of the ensemble's time, until cancelled."""
