@@ -17,8 +17,9 @@ from trioquorum.config import load_peers_toml
 from trioquorum.config.report import config_warnings
 from trioquorum.config.security import link_settings
 from trioquorum.errors import ConfigError
+from trioquorum.server.peer.environment import Surroundings, peer_transports
 from trioquorum.server.peer.links.security import require_authentication
-from trioquorum.transport import Transports
+from trioquorum.transport import Address, Transports
 
 USERS = '[auth]\nsasl_users = {billing = "b"}\n'
 TLS = "[{}]\nkey_file = 'server.pem'\ntrust_file = '{}/ca.pem'\n"
@@ -89,8 +90,24 @@ def test_users_need_protected_peer_ports(write_file, network):
         refusal = find_refusal(config)
         assert bool(refusal) == (is_reachable and has_users and has_way_around), (clients, peers)
         assert not refusal or ("[peer_sasl]" in refusal and "trust_peer_network" in refusal)
+        assert bool(find_refusal(msgspec.structs.replace(config, membership_source=None))) == bool(refusal)
         is_warned = any("accept any connection" in each for each in config_warnings(config))
-        assert is_warned == (is_reachable and is_open), (clients, peers)
+        assert is_warned == (is_reachable and is_open and not refusal), (clients, peers)
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "ws"])
+def test_loopback_port_behind_a_proxy_is_not_local(write_file, scheme):
+    file = write_file(USERS, "127.0.0.1")
+    other = peer_table(2, quorum="tcp://proxy:2888", election="tcp://proxy:3888")
+    file.write_text(re.sub(r"tcp(://\S+888)", rf"{scheme}\1", file.read_text() + other))
+    assert "any machine could copy" in find_refusal(load_peers_toml(file, 1))
+
+
+async def test_reconfiguration_cannot_move_an_open_port_off_loopback(write_file):
+    config = load_peers_toml(write_file(USERS, "127.0.0.1"), 1)
+    transports = peer_transports(config, Surroundings(transports=Transports(tcp=Transports()["memory"])))
+    with pytest.raises(ConfigError, match="any machine could copy"):
+        await transports["tcp"].listen(Address("tcp", "zoo1", 2888), frame_bytes_max=1)
 
 
 @pytest.mark.parametrize(
@@ -100,6 +117,7 @@ def test_users_need_protected_peer_ports(write_file, network):
         ("", "server.pem", None, True),
         ("secret", "server.pem", None, False),
         ("", "server.pem", "peers/ca.pem", False),
+        ("", "server.pem", "./clients/ca.pem", True),
     ],
 )
 def test_wss_with_a_shared_ca_needs_a_token_or_another_ca(write_file, token, certificate, authority, is_refused):
