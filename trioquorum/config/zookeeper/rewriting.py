@@ -33,6 +33,7 @@ from trioquorum.config.zookeeper.servers import (
     parse_servers,
 )
 from trioquorum.system.platforms.files import flush_path, retry_if_in_use, set_owner
+from trioquorum.system.platforms.paths import exists
 from trioquorum.transport import WILDCARD_HOSTS, Address
 from trioquorum.zab.membership import MembershipState, outranks
 from trioquorum.zab.quorum import Member, QuorumConfig
@@ -53,7 +54,7 @@ def write_membership(zoo_cfg: Path, state: MembershipState, me: Member, clients:
         _replace(proposal, _server_lines(state.last_seen, proposal) + f"\nversion={state.last_seen.version:x}", zoo_cfg)
     if state.committed.version:
         _write_committed(zoo_cfg, state.committed, me, clients)
-    if not state.pending and proposal.exists():
+    if not state.pending and exists(proposal):
         retry_if_in_use(proposal.unlink)
         flush_path(proposal.parent)
 
@@ -143,7 +144,7 @@ def _escape(value: str) -> str:
 def _replace(file: Path, text: str, zoo_cfg: Path) -> None:
     """Replace ``file`` atomically and durably. It gets the mode and owner of ``zoo_cfg``, which may hold secrets."""
     data, model = text.encode(errors="surrogateescape"), zoo_cfg.stat()
-    if file.exists() and file.read_bytes() == data:
+    if exists(file) and file.read_bytes() == data:
         return
     new = file.with_name(f".{file.name}.{os.getpid()}.tmp")
     try:

@@ -1,6 +1,5 @@
 """Addresses in a ``zoo.cfg``: the ``server``, ``group`` and ``weight`` lines, and the admin and metrics ports."""
 
-import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import zip_longest
@@ -11,7 +10,7 @@ import msgspec
 from msgspec import structs
 
 from trioquorum.config.server import PeerSpec, SnapshotRules
-from trioquorum.config.text_file import read_commented_text, read_my_id
+from trioquorum.config.text_file import examine, read_commented_text, read_my_id
 from trioquorum.config.zookeeper.properties import Entry, integer, invalid_value, parse_bool, read_properties
 from trioquorum.errors import ConfigError
 from trioquorum.transport import LOOPBACK, LOOPBACK_HOSTS, WILDCARD_HOSTS, Address
@@ -199,7 +198,9 @@ def read_proposal(zoo_cfg: Path, found: Mapping[str, Entry]) -> tuple[tuple[Peer
 def _proposal_entries(zoo_cfg: Path, found: Mapping[str, Entry]) -> dict[str, Entry] | None:
     """Read the proposal's file. As in ZooKeeper, it counts only with a dynamic file and ``reconfigEnabled``."""
     file, enabled = next_dynamic_file(zoo_cfg), found.get("reconfigEnabled")
-    if DYNAMIC_FILE_KEY not in found or enabled is None or not parse_bool(enabled) or not os.path.lexists(file):
+    if DYNAMIC_FILE_KEY not in found or enabled is None or not parse_bool(enabled):
+        return None
+    if examine(file, follow_symlinks=False) is None:
         return None
     return {entry.key: entry for entry in read_properties(read_commented_text(file), str(file))}
 

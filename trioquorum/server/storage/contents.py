@@ -31,6 +31,7 @@ from trioquorum.server.storage.advice import Diagnosis, Remedy
 from trioquorum.server.storage.completeness import COMPLETE_FILE
 from trioquorum.server.storage.provenance import ORIGIN_FILE
 from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
+from trioquorum.system.platforms.paths import exists
 from trioquorum.system.platforms.processes import shell_quote
 
 BACKUP_MANIFEST: Final = "backup.json"
@@ -129,7 +130,7 @@ def require_no_data_nearby(data_dir: Path, log_dir: Path) -> None:
     Raises:
         StorageError: it is, so the user has probably named the wrong level, or a backup.
     """
-    if any(os.path.lexists(each / DATA_FOLDER) for each in (data_dir, log_dir)):
+    if any(exists(each / DATA_FOLDER, follow_symlinks=False) for each in (data_dir, log_dir)):
         return
     found = inspect_directory(data_dir, [log_dir])
     if found.kind is not Kind.SERVER and not found.is_backup_store:
@@ -157,7 +158,9 @@ def _was_moved_aside(member: Path, data_dir: Path) -> bool:
 def lacks_logs(data_dir: Path, log_dir: Path) -> bool:
     """Return whether there are another program's snapshots and no log. ``storage/verdict.py`` judges our own data."""
     folders = (data_dir / DATA_FOLDER, log_dir / DATA_FOLDER)
-    has_marker = any(os.path.lexists(each / name) for each in folders for name in (ORIGIN_FILE, COMPLETE_FILE))
+    has_marker = any(
+        exists(each / name, follow_symlinks=False) for each in folders for name in (ORIGIN_FILE, COMPLETE_FILE)
+    )
     return not has_marker and _data_kinds(folders[0]) == {SNAPSHOT} and LOG not in _data_kinds(folders[1])
 
 

@@ -35,6 +35,7 @@ from trioquorum.server.storage.provenance import ORIGIN_FILE
 from trioquorum.server.storage.set_aside import finish_set_aside
 from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, sorted_by_zxid
 from trioquorum.system.platforms.files import flush_file, open_file
+from trioquorum.system.platforms.paths import exists, find_status, is_dir
 from trioquorum.system.platforms.processes import shell_quote
 
 LAYOUT_FILE: Final = "layout"
@@ -94,7 +95,9 @@ def open_layout(
             f"the logs of {data_dir} are in {former}, but the configured log directory {layout.logs} has none; set "
             f"dataLogDir to {former.parent}, or move all files from {former} to {layout.logs}"
         )
-    if not os.path.lexists(layout.logs) and lacks_logs(data_dir, log_dir):  # ZooKeeper creates it at every start.
+    if not exists(layout.logs, follow_symlinks=False) and lacks_logs(
+        data_dir, log_dir
+    ):  # ZooKeeper creates it at every start.
         raise StorageError(
             f"{data_dir} has snapshots, but its log directory {layout.logs} was not found, so the latest writes would "
             f"be missing; mount it or correct dataLogDir, or create the directory {layout.logs} if there are no logs"
@@ -120,7 +123,7 @@ def missing_log_warnings(data_dir: Path, log_dir: Path) -> list[str]:
         f"logs are in another directory, stop this server, move {snapshots / ORIGIN_FILE} and the logs and snapshots "
         "written since this start elsewhere, and correct dataLogDir"
     )
-    return [warning] if os.path.lexists(logs) and lacks_logs(data_dir, log_dir) else []
+    return [warning] if exists(logs, follow_symlinks=False) and lacks_logs(data_dir, log_dir) else []
 
 
 def find_layout(data_dir: Path, log_dir: Path | None = None) -> Layout:
@@ -165,7 +168,7 @@ def record_layout(layout: Layout) -> None:
 
 def resolve_data_dir(data_dir: Path) -> Path:
     """Return the directory that holds the data files. ``data_dir`` may be given with or without ``version-2``."""
-    if not (data_dir / DATA_FOLDER).is_dir():
+    if not is_dir(data_dir / DATA_FOLDER):
         return data_dir
     _warn_if_nested(data_dir.resolve())
     return data_dir / DATA_FOLDER
@@ -181,7 +184,7 @@ def _warn_if_nested(outer: Path) -> None:
 
 
 def _require_directory(given: Path) -> Path:
-    if not (folder := resolve_data_dir(given)).is_dir():
+    if not is_dir(folder := resolve_data_dir(given)):
         raise StorageError(f"{folder}: no such directory")
     return folder
 
@@ -202,13 +205,14 @@ def _find_log_dir(snapshots: Path, record: "_Record | None") -> Path:
     if not has_files(snapshots, SNAPSHOT):
         raise explain_missing_data(snapshots)
     if record is None or record.holds != "snapshots":
-        has_marker = any((snapshots / name).exists() for name in (COMPLETE_FILE, BACKUP_MANIFEST))
+        has_marker = any(exists(snapshots / name) for name in (COMPLETE_FILE, BACKUP_MANIFEST))
         if record is not None or has_marker or _is_freshly_restored(snapshots):
             return snapshots
         reason = "it has snapshots but no log"
     elif Path(record.data) != snapshots.resolve():
         reason = f"it was moved or copied from {record.data}, whose logs were in {record.logs}"
     else:
+        find_status(Path(record.logs, LAYOUT_FILE))  # A directory that cannot be examined is not missing.
         reason = f"its log directory {record.logs} is missing, not mounted, or used by another server"
     raise StorageError(
         f"cannot find the logs of {snapshots}: {reason}; specify the log directory (dataLogDir) with --log-dir; if "
@@ -233,7 +237,7 @@ def _recorded_log_dir(snapshots: Path, record: "_Record") -> Path | None:
 
 def has_files(folder: Path, prefix: str) -> bool:
     """Return True if ``folder`` exists and has a file of the kind ``LOG`` or ``SNAPSHOT``."""
-    return folder.is_dir() and bool(sorted_by_zxid((file.name for file in folder.iterdir()), prefix))
+    return is_dir(folder) and bool(sorted_by_zxid((file.name for file in folder.iterdir()), prefix))
 
 
 def _is_freshly_restored(folder: Path) -> bool:

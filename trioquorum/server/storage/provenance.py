@@ -49,6 +49,7 @@ from trioquorum.server.storage.disk import RealDisk
 from trioquorum.server.storage.disk_interface import Disk
 from trioquorum.server.storage.evidence import OriginFacts
 from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
+from trioquorum.system.platforms.paths import exists
 from trioquorum.wire.zxid import zxid_counter, zxid_epoch
 from trioquorum.zab.gaps import Gap, fork_zxid, with_rollbacks
 from trioquorum.zab.membership import is_given_up, outranks
@@ -318,5 +319,5 @@ def move_initialize_marker(data_log_dir: Path, folder: Path) -> None:
         OSError: the marker exists but cannot be moved.
     """
     marker = data_log_dir / INITIALIZE_MARKER
-    if marker.exists():
+    if exists(marker):
         marker.rename(folder / INITIALIZE_MARKER)

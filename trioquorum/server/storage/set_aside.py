@@ -13,6 +13,7 @@ from trioquorum.errors import StorageError
 from trioquorum.server.storage.disk import RealDisk, persist
 from trioquorum.server.storage.epochs import ACCEPTED_EPOCH_FILE, CURRENT, MEMBERSHIP_FILE, NEXT_MEMBERSHIP_FILE
 from trioquorum.system.platforms.files import copy_mode, make_private_directory
+from trioquorum.system.platforms.paths import exists, is_dir, is_file
 
 RESYNC_MARKER: Final = "resync"
 """Marker file in a data directory that is waiting for the leader's data."""
@@ -38,24 +39,24 @@ def set_aside(folder: Path, log_folder: Path) -> list[Path]:
     finish_set_aside(folder)
     folder = follow_link(folder)
     for each in {folder, log_folder}:
-        if each.is_dir():
+        if is_dir(each):
             RealDisk(each).close()  # Raises if another process holds the lock.
     fresh = folder.with_name(folder.name + RESYNC_SUFFIX)
     shutil.rmtree(fresh, ignore_errors=True)
     make_private_directory(fresh)
-    if folder.is_dir():
+    if is_dir(folder):
         copy_mode(folder, fresh)
     for name in KEPT_FILES:
-        if (folder / name).is_file():
+        if is_file(folder / name):
             copy_mode(folder / name, shutil.copyfile(folder / name, fresh / name))
     (fresh / RESYNC_MARKER).touch(0o600)
     for file in [*fresh.iterdir(), fresh, fresh.parent]:
         _flush(file)
     # Move snapshots first: logs without a snapshot are refused, but a snapshot without its log would look complete.
-    moved = [move_aside(folder, ASIDE_SUFFIX)] if folder.is_dir() else []
+    moved = [move_aside(folder, ASIDE_SUFFIX)] if is_dir(folder) else []
     fresh.rename(folder)
     _flush(folder.parent)
-    if is_separate and log_folder.is_dir():
+    if is_separate and is_dir(log_folder):
         moved.append(move_logs_aside(log_folder, ASIDE_SUFFIX))
     return moved
 
@@ -64,10 +65,10 @@ def finish_set_aside(folder: Path) -> None:
     """Finish ``set_aside`` or a recovery that was interrupted between its two renames."""
     folder = follow_link(folder)
     fresh, recovered = folder.with_name(folder.name + RESYNC_SUFFIX), folder.with_name(folder.name + RECOVERED_SUFFIX)
-    if folder.exists():
+    if exists(folder):
         shutil.rmtree(recovered, ignore_errors=True)  # Otherwise it would be put in place at some later time.
-    elif recovered.is_dir() or (fresh / RESYNC_MARKER).is_file():
-        (recovered if recovered.is_dir() else fresh).rename(folder)
+    elif is_dir(recovered) or is_file(fresh / RESYNC_MARKER):
+        (recovered if is_dir(recovered) else fresh).rename(folder)
         _flush(folder.parent)
 
 
@@ -93,7 +94,7 @@ def move_aside(folder: Path, mark: str) -> Path:
         StorageError: the directory is a mount point, or belongs to a container's image.
     """
     number = 1
-    while (aside := folder.with_name(f"{folder.name}{mark}-{number}")).exists():
+    while exists(aside := folder.with_name(f"{folder.name}{mark}-{number}")):
         number += 1
     try:
         folder.rename(aside)

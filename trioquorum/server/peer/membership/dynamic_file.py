@@ -22,6 +22,7 @@ from trioquorum.config.report import describe_unauthenticated_members
 from trioquorum.errors import ConfigError
 from trioquorum.events import DynamicFileNotWritten, Events, MembershipKept
 from trioquorum.server.process.log import log_line
+from trioquorum.system.platforms.paths import exists
 from trioquorum.transport import Address
 from trioquorum.zab.membership import MembershipState, outranks
 from trioquorum.zab.quorum import QuorumConfig
@@ -73,7 +74,7 @@ class ConfigFiles:
             return None
         from trioquorum.config.zookeeper.servers import next_dynamic_file
 
-        return parse_config(self._source.proposal) if next_dynamic_file(self._source.path).exists() else None
+        return parse_config(self._source.proposal) if exists(next_dynamic_file(self._source.path)) else None
 
     def protect_edits(self, committed: QuorumConfig) -> None:
         """At startup, leave files that may have been edited as they are, until the next reconfiguration."""

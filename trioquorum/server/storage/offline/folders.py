@@ -21,6 +21,7 @@ from trioquorum.server.storage.disk_interface import AppendFile, AtomicFile, Dis
 from trioquorum.server.storage.layout import Layout, find_layout, has_files, resolve_data_dir
 from trioquorum.server.storage.memory_disk import MemoryDisk
 from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid
+from trioquorum.system.platforms.paths import is_dir, is_file
 
 SIDE_FILE_BYTES_MAX: Final = 1 << 20
 
@@ -92,7 +93,7 @@ class Overlay(Folder):
         for file in self.path.iterdir():
             if file.name != LOCK_FILE and not file.name.startswith((LOG, SNAPSHOT)):
                 with suppress(OSError):  # The error is raised when the file is needed.
-                    if file.is_file() and file.stat().st_size <= SIDE_FILE_BYTES_MAX:
+                    if is_file(file) and file.stat().st_size <= SIDE_FILE_BYTES_MAX:
                         self._written[file.name] = file.read_bytes()
 
     def pin_names(self) -> None:
@@ -195,7 +196,7 @@ class Overlay(Folder):
 
     def used_bytes(self) -> int:
         """Return the total size of all files."""
-        return sum(file.stat().st_size for file in self.path.iterdir() if file.is_file())
+        return sum(file.stat().st_size for file in self.path.iterdir() if is_file(file))
 
 
 def expand_paths(paths: list[Path], prefix: str, log_dir: Path | None = None) -> list[Path]:
@@ -210,10 +211,10 @@ def expand_paths(paths: list[Path], prefix: str, log_dir: Path | None = None) ->
     """
     found: list[Path] = []
     for path in paths:
-        if path.is_file():
+        if is_file(path):
             found.append(path)
             continue
-        if not path.is_dir():
+        if not is_dir(path):
             raise StorageError(f"{path}: no such file or directory")
         folder = _directory_with(prefix, path, log_dir)
         named = [

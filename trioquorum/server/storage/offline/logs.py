@@ -36,6 +36,7 @@ from trioquorum.server.storage.retention import compact, purge as purge_folders,
 from trioquorum.server.storage.snapshot_files import LOG, SNAPSHOT, parse_file_zxid, sorted_by_zxid
 from trioquorum.server.storage.txn_log import FileReader, TxnLog, was_never_flushed
 from trioquorum.system.platforms.files import copy_mode, flush_path
+from trioquorum.system.platforms.paths import exists
 from trioquorum.tree.json_format import Json, describe_txn, is_below, is_same_session, txn_paths
 from trioquorum.wire.txn import Txn, decode_txn
 from trioquorum.wire.zxid import hexadecimal_hint, zxid_counter, zxid_epoch
@@ -79,7 +80,7 @@ async def verify(
         data_dir, is_last = snapshot_dir or file.parent, number == len(files) - 1
         report = await _verify(file, last, files[:number], data_dir, is_last=is_last, is_sole_copy=is_sole_copy)
         # Only the side files can tell a crash before the first flush from a log that lost its content.
-        if report.note and (snapshot_dir is None or not file.with_name(COMPLETE_FILE).exists()):
+        if report.note and (snapshot_dir is None or not exists(file.with_name(COMPLETE_FILE))):
             report.note = f"{report.note}, {_EMPTY_LOG}"
         last = report.last_zxid or last
         read(report.bytes_total)
@@ -157,7 +158,7 @@ async def _report_missing_logs(files: Sequence[Path], reports: Sequence[FileRepo
         return
     # Unlike ours, a snapshot that ZooKeeper has received looks like one that it has taken.
     headers = [await Folder(file.parent).read_at(file.name, 0, len(HEADER)) for file in files[1:]]
-    is_ours = files[0].with_name(COMPLETE_FILE).exists() and all(map(previous_zxid, filter(None, headers)))
+    is_ours = exists(files[0].with_name(COMPLETE_FILE)) and all(map(previous_zxid, filter(None, headers)))
     ends = [0, *(report.last_zxid for report in filled)]
     starts = [*(report.first_zxid for report in filled), snapshots[-1][0] + 1]
     for end, start, report in zip(ends, starts, [*filled, filled[-1]], strict=True):
@@ -429,7 +430,7 @@ def _copy_aside(folders: Sequence[Path], mark: str, copied: Callable[[int], obje
 
     marks = (mark if number == 1 else f"{mark}.{number}" for number in count(1))
     candidates = ([each.with_name(each.name + unused) for each in map(Path.absolute, folders)] for unused in marks)
-    copies = next(paths for paths in candidates if not any(map(Path.exists, paths)))
+    copies = next(paths for paths in candidates if not any(map(exists, paths)))
     for folder, kept in zip(folders, copies, strict=True):
         unfinished = kept.with_name(f"{kept.name}.partial")
         shutil.rmtree(unfinished, ignore_errors=True)
