@@ -64,8 +64,8 @@ class Scene:
             for path, node in self.use(lambda client: read_subtree(client, top)).items()
         }
 
-    def run(self, *words, **more):
-        return CliRunner().invoke(app, [*map(str, words), "-E", self.hosts], **more)
+    def run(self, *words, chroot="", **more):
+        return CliRunner().invoke(app, [*map(str, words), "-E", self.hosts + chroot], **more)
 
     def undo(self, path, zxid, *more):
         return self.run("undo", path, "--at", hex(zxid), "--go", "--data-dir", self.directory, *more)

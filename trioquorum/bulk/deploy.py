@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from trioquorum.bulk import operations, preflight
+from trioquorum.bulk.inheritance import inherit_acl
 from trioquorum.bulk.planner import LARGE_BYTES, make_plan
 from trioquorum.bulk.preflight import OperationRefused
 from trioquorum.bulk.reads import read_subtree
@@ -116,10 +117,8 @@ async def _inherit_acls(
     # One new child stands for all children of its parent.
     first_new = {parent_of(path): path for path in files if path not in found}
     existing = [parent for parent in first_new if parent in found or parent not in files]
-    replies = await call_for_each(partial(operations.read_parent_acl, client), [first_new[it] for it in existing])
+    replies = await call_for_each(partial(inherit_acl, client), [first_new[it] for it in existing])
     acls = dict(zip(existing, replies, strict=True))
-    for parent, acl in acls.items():
-        operations.require_reusable_acl(parent, acl)
     wanted = {}
     for path, node in files.items():
         if path in found:

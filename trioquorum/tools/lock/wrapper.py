@@ -22,10 +22,11 @@ from typing import Final, NamedTuple
 
 import trio
 
+from trioquorum.bulk.inheritance import inherit_lock_acl
 from trioquorum.client import Client, State
 from trioquorum.client.recipes import Lock, LockHandle, TimedLease
 from trioquorum.client.recipes.handles import get_hold
-from trioquorum.client.recipes.retry import retry_call, watch_for_change
+from trioquorum.client.recipes.retry import AcquireTimeout, retry_across_sessions, retry_call, watch_for_change
 from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.server.process.lifecycle import notice
 from trioquorum.system.printable import printable
@@ -172,6 +173,7 @@ class Wrapper:
 
     async def _run_locked(self, client: Client) -> None:
         job, began = self._job, trio.current_time()
+        await self._inherit_acl(client)
         if job.period_s is not None and await self._is_period_taken(client, job.timeout_s or None):
             self._stop_waiting(_ALREADY_STARTED)
             return
@@ -190,6 +192,17 @@ class Wrapper:
             observers.cancel()
         if failure is not None and not self._command.is_requested:
             raise failure
+
+    async def _inherit_acl(self, client: Client) -> None:
+        """Set the ACL with which the recipes create the znodes of the lock and of the period."""
+
+        async def read_acl(session: Client) -> None:
+            acl = await retry_call(partial(inherit_lock_acl, session, self._job.path))
+            assert acl is not None
+            client.shared_session.default_acl = acl
+
+        with AcquireTimeout(client, self._job.timeout_s).enforced(self._job.path):
+            await retry_across_sessions(client, read_acl)
 
     async def _hold(self, client: Client, lock: Lock, on_acquired: Callable[[], object]) -> None:
         handle: LockHandle | None = None

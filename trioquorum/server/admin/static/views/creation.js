@@ -1,6 +1,7 @@
 // The form that creates a child of one znode.
-import { BAD_ARGUMENTS } from "../net/session.js";
-import { createChild } from "../net/writes.js";
+import { queryBulk } from "../net/bulk.js";
+import { BAD_ARGUMENTS, NO_PERMISSION } from "../net/session.js";
+import { createChild, readAcl } from "../net/writes.js";
 import { encoded } from "../model/bytes.js";
 import { joined, visible } from "../model/paths.js";
 import { OPEN_ACL, OWN_ACL } from "./acl.js";
@@ -8,6 +9,14 @@ import { el } from "./dom.js";
 import { FINDING_OUT } from "./write_log.js";
 
 const KINDS = ["persistent", "ephemeral", "sequential", "ephemeral, sequential"]; // by the flags of a create request
+
+/** The ACL for a new child of `parent` (bulk/inheritance.py). The peer is asked unless the parent is open. */
+async function inheritAcl(session, parent) {
+  await session.sync();
+  const { content } = await readAcl(session, parent).catch((error) => (error.code === NO_PERMISSION ? { content: [] } : Promise.reject(error)));
+  if (content.length === 1 && content[0].scheme === "world" && content[0].perms === OPEN_ACL[0].perms) return OPEN_ACL;
+  return (await queryBulk(session, { do: "inherit", path: joined(parent, "child") })).acl;
+}
 
 export class CreationForm {
   #name = el("input", { placeholder: "name", "aria-label": "Name of the child", size: 14, class: "child-name", required: true });
@@ -32,11 +41,12 @@ export class CreationForm {
 
   async #create(parent, { session, writes, follower, changed }) {
     const [name, text] = [this.#name.value, this.#data.value];
-    const child = { name, bytes: encoded(text), flags: Number(this.#kind.value), acl: this.#own.checked ? OWN_ACL : OPEN_ACL };
+    const [flags, isOwn] = [Number(this.#kind.value), this.#own.checked];
     const invalid = (reason) => new Error(`"${visible(name)}" is not a valid name: ${reason}`);
     this.#submit.disabled = true;
     const failure = await writes.record(`the new znode ${visible(joined(parent, name))}`, async (say) => {
       if (name.includes("/")) throw invalid('it contains a "/". Create one znode at a time');
+      const child = { name, bytes: encoded(text), flags, acl: isOwn ? OWN_ACL : await inheritAcl(session, parent) };
       const { path, zxid, sent_ms } = await createChild(session, parent, child, () => say(FINDING_OUT)).catch((error) => {
         throw error.code === BAD_ARGUMENTS ? invalid('ZooKeeper refuses ".", "..", control characters and emoji') : error;
       });
