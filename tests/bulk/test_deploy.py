@@ -13,6 +13,7 @@ import pytest
 import trio
 from typer.testing import CliRunner
 
+from tests.bulk.files import expect, fill, values
 from tests.bulk.scene import PRIVATE, PUBLISHED, REQUEST_BYTES, open_scene
 from tests.kit.launcher import Zookeeper, free_ports, java_missing
 from trioquorum.bulk import executor
@@ -26,22 +27,7 @@ pytestmark = pytest.mark.realtime
 
 ODD_NAMES = [".git", ".value", "...", "%41", "A", "a", "100%", "C:x", "..\\up", "con", "NUL.txt", "end.", "end ", "*?"]
 ODD_NAMES += ["\xe9", "e\u0301", "\xc9", "\xdf", "ss", "-rf", "a b", "job-0000000007", "backup.json", "version-2"]
-
-
-def fill(folder, files):
-    for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-    return folder
-
-
-def values(scene, top):
-    return {path: each[0] for path, each in scene.state(top).items()}
-
-
-def expect(result, code=0, says=""):
-    assert (result.exit_code, says in result.output) == (code, True), (result.output, result.exception)
-    return result
+ODD_NAMES += ["snapshot.1", "git~1"]
 
 
 @pytest.fixture
@@ -61,7 +47,7 @@ def check_round_trip(run, client, top, folder):
     for _, directories, files in os.walk(folder):
         names = [unicodedata.normalize("NFC", name).casefold() for name in directories + files]
         assert len(set(names)) == len(names)
-        assert not [name for name in names if re.search(r'[<>:"\\|?*]|[. ]$|^(con|nul)(\.|$)', name)]
+        assert not [name for name in names if re.search(r'[<>:"\\|?*]|[. ]$|^(con|nul)(\.|$)|^git~1', name)]
     expect(run("deploy", folder, f"{top}-copy", "--in-steps"))
     assert {path: client.get(f"{top}-copy{path}")[0] for path in originals} == originals
     assert expect(run("diff", top, f"{top}-copy", "--with-acls")).output == ""
@@ -107,6 +93,7 @@ def test_dry_run_deploy_and_undo(scene, top, tmp_path):
     first = {"": b"", "/color": b"blue", "/old": b"", "/old/flag": b"on", "/new": b""}
     assert values(scene, top) == first
     (tmp_path / "old/flag").unlink()
+    (tmp_path / "old").rmdir()
     fill(tmp_path, {"color": b"red", "limit": b"5"})
     expect(scene.run("deploy", tmp_path, top, "-n"), says=f"{top}/old/flag: it has no file; --prune")
     output = expect(scene.run("deploy", tmp_path, top, "--prune"), says="-blue").output

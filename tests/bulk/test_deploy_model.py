@@ -39,7 +39,15 @@ def check_each(cases, check):
 
 
 def open_session(case, tree, **faults):
-    return Session(tree, CALLERS[case.caller], POSITIONS[case.position][0], **faults)
+    session = Session(tree, CALLERS[case.caller], POSITIONS[case.position][0], **faults)
+    session.core.last_zxid = max(session.core.last_zxid, *(node.pzxid for node in tree.values()))  # For a resumed run.
+    return session
+
+
+def inherited_acl(case, acl):
+    """Return the ACL of a new child. A hidden ACL that lets everybody read and write gives the open one."""
+    is_hidden = any(entry.startswith("digest:") for entry in acl) and not CALLERS[case.caller].may(acl, "a")
+    return OPEN if is_hidden and any(entry.startswith("world:anyone:rw") for entry in acl) else acl
 
 
 def is_inside(case, path):
@@ -112,7 +120,7 @@ def check_deploy(case, **options):
     assert end["/zookeeper"] == whole.states[0]["/zookeeper"]
     for tree in whole.states:
         for each, node in tree.items():
-            assert node.acl == (start[each] if each in start else tree[parent_of(each)]).acl
+            assert node.acl == (start[each].acl if each in start else inherited_acl(case, tree[parent_of(each)].acl))
     assert options["in_steps"] or len(whole.states) <= 2, "it is not one transaction"
     assert ("trioquorum undo" in whole.output) == (len(whole.states) > 1)
     assert len(run(end).states) == 1, "the second run has changed something"

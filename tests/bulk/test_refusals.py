@@ -13,9 +13,10 @@ from typer.testing import CliRunner
 
 from tests.bulk.scene import OPEN, PRIVATE, PUBLISHED, READ_ONLY
 from trioquorum.bulk import operations
+from trioquorum.bulk.consistent_read import ReadOptions
 from trioquorum.bulk.executor import ConcurrentModification, execute_plan
 from trioquorum.bulk.export_format import decode_export
-from trioquorum.bulk.operations import plan_copy
+from trioquorum.bulk.operations import plan_copy, read_originals
 from trioquorum.bulk.types import Caller
 from trioquorum.cli import app
 from trioquorum.cli.request_errors import explain_error
@@ -211,7 +212,8 @@ def test_undo_refuses_a_znode_that_was_recreated_with_another_type(scene, top, t
 def test_move_keeps_a_value_that_changes_meanwhile_and_then_resumes(scene, top):
     async def move(client):
         await client.create(f"{top}/old/a", b"first", parents=True)
-        plan = await plan_copy(client, Caller(), f"{top}/old", f"{top}/new", move=True)
+        originals = await read_originals(client, f"{top}/old", f"{top}/new", ReadOptions(), move=True)
+        plan = await plan_copy(client, Caller(), originals, f"{top}/new", move=True)
         await client.set(f"{top}/old/a", b"second")
         with pytest.raises(ConcurrentModification):
             await execute_plan(client, plan)
@@ -367,14 +369,14 @@ def test_unreadable_znode_elsewhere_does_not_block_the_past(scene, top):
 def test_page_refuses_too_many_znodes_before_it_reads_them(scene, top, monkeypatch, action):
     for number in range(4):
         scene.use(lambda client, number=number: client.create(f"{top}/{number}"))
-    reads, read_subtree = [], operations.read_subtree
+    reads, module = [], "acl.read_subtree" if action == "acl" else "operations.read_consistently"
+    read = operations.read_subtree if action == "acl" else operations.read_consistently
 
     def record_read(client, path, *arguments, **options):
         reads.append(path)
-        return read_subtree(client, path, *arguments, **options)
+        return read(client, path, *arguments, **options)
 
-    monkeypatch.setattr(operations, "read_subtree", record_read)
-    monkeypatch.setattr("trioquorum.bulk.acl.read_subtree", record_read)
+    monkeypatch.setattr(f"trioquorum.bulk.{module}", record_read)
     request = {"do": action, "path": top, "to": f"{top}-copy", "acl": msgspec.to_builtins(OPEN)}
     monkeypatch.setattr(subtrees, "NODES_MAX", 3)
     error = scene.act(request)["error"]

@@ -5,14 +5,18 @@ ACL, so a caller that may create it may also create its children. Sequence count
 """
 
 import sys
-from collections.abc import Collection, Mapping
+import unicodedata
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Final, Protocol
+from urllib.parse import quote
 
 import trio
 from msgspec.structs import replace
 
 from trioquorum.bulk import operations, preflight
+from trioquorum.bulk.exclusions import Exclusions, find_ancestors, format_exclusion
 from trioquorum.bulk.inheritance import inherit_acl
 from trioquorum.bulk.planner import LARGE_BYTES, make_plan
 from trioquorum.bulk.preflight import OperationRefused
@@ -20,14 +24,33 @@ from trioquorum.bulk.reads import read_subtree
 from trioquorum.bulk.types import Caller, CurrentZnode, Plan, Step, TargetZnode
 from trioquorum.client import Client
 from trioquorum.client.walk import call_for_each
-from trioquorum.errors import Code
+from trioquorum.errors import Code, ConfigError
+from trioquorum.limits import REQUEST_BYTES_DEFAULT
 from trioquorum.tree.paths import SYSTEM, parent_of
 
 LEASE_RECORD: Final = "/lease_holder"
 """The end of the path of a ``TimedLease``'s znode, which is the only lock that is not ephemeral."""
 
+SCANNED_MAX: Final = 5000
+"""The number of files that are listed between two checks of a deploy's size."""
+
+_WRITE_BYTES: Final = 21
+"""The least that a write within a multi needs besides its path and its value."""
+
 _EXTRA: Final = "it has no file; --prune deletes it"
 _LOCK: Final = "it is or contains an ephemeral znode or a lock"
+_HAS_EXCLUDED: Final = "it contains an excluded znode"
+_NO_VALUE_FILE: Final = "its directory has no file .value; --prune empties its value"
+
+
+class Directory(Protocol):
+    """The files of a deploy. Both methods block."""
+
+    def scan(self) -> Iterator[tuple[str, int]]:
+        """Return an iterator over the znode and the size of each file."""
+
+    def read(self) -> dict[str, TargetZnode]:
+        """Return the znodes, parents first. Their data is None if no file has it."""
 
 
 class TooLargeForOneRequest(OperationRefused):
@@ -59,37 +82,53 @@ def find_locks(nodes: Mapping[str, TargetZnode]) -> set[str]:
     return locks
 
 
+def find_lookalikes(one: Collection[str], other: Collection[str]) -> list[tuple[str, str]]:
+    """Return the pairs of paths that are each only on one side, and differ only in their Unicode normalization."""
+    others = {unicodedata.normalize("NFC", path): path for path in other if not path.isascii() and path not in one}
+    missing = (path for path in one if not path.isascii() and path not in other)
+    pairs = ((path, others.get(unicodedata.normalize("NFC", path))) for path in missing)
+    return [(path, twin) for path, twin in pairs if twin is not None and parent_of(path) == parent_of(twin)]
+
+
 async def plan_deploy(
     client: Client,
     caller: Caller,
-    files: Mapping[str, TargetZnode],
+    top: str,
+    directory: Directory,
+    exclusions: Exclusions,
     read_types: operations.ReadTypes,
     *,
     prune: bool,
     in_steps: bool,
 ) -> Plan:
-    """Return the plan that writes the values of ``files``, whose first znode is the top. It skips none of them.
+    """Return the plan that writes the values of ``directory`` to the subtree ``top``. It skips none of them.
 
-    ``read_types`` returns the znodes that have no file, with the types that identify idle locks.
+    Excluded znodes are not even read. ``read_types`` returns the znodes that have no file, with the types that identify
+    idle locks.
 
     Raises:
         OperationRefused: the servers would reject the plan, or a znode is unreadable or ephemeral.
+        ConfigError: the directory cannot be deployed.
     """
-    top = next(iter(files))
-    for path in (top, *{SYSTEM}.intersection(files)):
-        operations.require_user_path(client, path)
+    operations.require_user_path(client, top)
     await client.sync()
     unreadable: set[str] = set()
-    found = await read_subtree(client, top, unreadable, acls=False)
-    for path in sorted(unreadable):
-        if prune or path in files:
-            raise OperationRefused(Code.NOAUTH, path, f"{path}: you may not read it, so its state is unknown")
+    excluded: set[str] = set()
+    found = await read_subtree(client, top, unreadable, admit=partial(exclusions.admit, top, excluded), acls=False)
+    await _refuse_oversized(client, top, directory.scan(), found, in_steps=in_steps)
+    files = await trio.to_thread.run_sync(directory.read)
+    _check_paths(client, top, files, found, unreadable, prune=prune)
     if top not in found:
         await operations.require_parent(client, parent_of(top))
     typed = await read_types({path: node for path, node in found.items() if path not in files})
     locks = find_locks({path: node.as_target() for path, node in typed.items()})
+    protected = dict.fromkeys(find_ancestors(top, excluded), _HAS_EXCLUDED) | dict.fromkeys(locks, _LOCK)
     extras = [path for path in (*found, *sorted(unreadable)) if path not in files]
-    kept = {path: _LOCK if path in locks else _EXTRA for path in extras if path in locks or not prune}
+    kept = {path: protected.get(path, _EXTRA) for path in extras if path in protected or not prune}
+    unstated = {
+        path: found[path].data if path in found and not prune else b"" for path in files if files[path].data is None
+    }
+    files |= {path: replace(files[path], data=data) for path, data in unstated.items()}
     found = {path: node for path, node in found.items() if path not in kept}
     quotas = await preflight.read_quotas(client, top)
     new_plan = partial(
@@ -103,11 +142,60 @@ async def plan_deploy(
     )
     plan = await trio.to_thread.run_sync(new_plan)
     operations.require_complete(plan)
-    plan.left.update(kept)
+    plan.left.update(kept | {path: _NO_VALUE_FILE for path, data in unstated.items() if data})
     if plan.steps:
         await preflight.check_size(client, max(plan.steps, key=partial(preflight.request_bytes, client)))
         await preflight.check_steps(client, caller, plan.steps, found, quotas)
     return plan if in_steps or not plan.steps else await _make_atomic(client, caller, top, plan, found)
+
+
+async def _refuse_oversized(
+    client: Client, top: str, sizes: Iterator[tuple[str, int]], found: Mapping[str, CurrentZnode], *, in_steps: bool
+) -> None:
+    """Refuse a deploy as soon as the ``sizes`` of its files show that it cannot fit, before any of them is read.
+
+    Only the files that certainly differ count, so the exact check of the finished plan is still needed.
+    """
+    accepted, total = REQUEST_BYTES_DEFAULT // 2, 0
+
+    async def exceeds_limit(size: int) -> bool:
+        """Probe with doubling sizes, because a probe takes as much memory as the request that it stands for."""
+        nonlocal accepted
+        while size > 2 * accepted:
+            if not await preflight.accepts_request(client, 2 * accepted + 2):
+                return True
+            accepted = 2 * accepted + 2
+        return False
+
+    while scanned := await trio.to_thread.run_sync(lambda: list(islice(sizes, SCANNED_MAX))):
+        changed = {path: size for path, size in scanned if path not in found or found[path].stat.data_length != size}
+        largest = max(changed, key=changed.__getitem__, default=None)
+        if largest is not None and await exceeds_limit(changed[largest] + _WRITE_BYTES):
+            remedy = "" if largest == top else f", or use {format_exclusion(top, largest)}"
+            reason = (
+                f"{largest} has {changed[largest]:,} bytes, which is too large for the servers; raise jute.maxbuffer"
+            )
+            raise OperationRefused(Code.MARSHALLINGERROR, largest, reason + remedy)
+        total += sum(_WRITE_BYTES + len(path) + size for path, size in changed.items())
+        if not in_steps and await exceeds_limit(total):
+            raise TooLargeForOneRequest(top)
+
+
+def _check_paths(
+    client: Client, top: str, files: Collection[str], found: Collection[str], unreadable: set[str], *, prune: bool
+) -> None:
+    """Refuse files for the servers' own znodes, unreadable znodes that matter, and names that only look equal."""
+    if SYSTEM in files:
+        operations.require_user_path(client, SYSTEM)
+    for path in sorted(unreadable):
+        if prune or path in files:
+            remedy = "" if path == top else f"; {format_exclusion(top, path)} leaves it alone"
+            raise OperationRefused(Code.NOAUTH, path, f"{path}: you may not read it, so its state is unknown{remedy}")
+    for path, twin in find_lookalikes(files, {*found, *unreadable}):
+        raise ConfigError(
+            f"the file for {path!a} differs from the znode {twin!a} only in its Unicode normalization; rename the "
+            f"file to {quote(twin.rpartition('/')[2])}, or delete the znode"
+        )
 
 
 async def _inherit_acls(

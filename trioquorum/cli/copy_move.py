@@ -1,16 +1,21 @@
 """The commands ``copy`` and ``move``, which share their plans with the web page."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
-from trioquorum.bulk.operations import plan_copy, require_complete
+from trioquorum.bulk.consistent_read import ReadOptions
+from trioquorum.bulk.operations import plan_copy, read_originals, require_complete
 from trioquorum.bulk.types import CurrentZnode, Plan
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.interrupts import deferring_interrupts
 from trioquorum.cli.plans import ListAll, NoSequences, PlanRunner, exit_code_for, identify_caller
-from trioquorum.cli.shared import DryRun, JsonOption
+from trioquorum.cli.shared import DryRun, JsonOption, warn
+from trioquorum.cli.sources import try_read_past
+from trioquorum.cli.subtree_options import AllowInconsistent
 from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.cli.znode_types import NoTypes, count_unknown_types, read_types
 from trioquorum.errors import ConfigError, RequestFailed
@@ -27,22 +32,24 @@ def _build_command(name: str, help_text: str) -> Callable[..., Awaitable[None]]:
         everything: ListAll = False,
         no_sequences: NoSequences = False,
         no_types: NoTypes = False,
+        allow_inconsistent: AllowInconsistent = False,
         as_json: JsonOption = False,
     ) -> None:
-        client, originals = context.client, dict[str, CurrentZnode]()
-
-        async def require_types(found: dict[str, CurrentZnode]) -> dict[str, CurrentZnode]:
-            originals.update(found if no_types else await read_types(client, found))
-            if not no_types and count_unknown_types(originals):
-                raise ConfigError("nothing was changed; --no-types makes all copies persistent znodes")
-            return originals
-
+        client = context.client
         assert context.options is not None
+        options = ReadOptions(
+            allow_inconsistent=allow_inconsistent, read_past=partial(try_read_past, context.options, client), warn=warn
+        )
+        if not no_types:
+            options = replace(options, read_types=partial(read_types, client))
         with deferring_interrupts():
             caller = await identify_caller(client, context.options)
-            plan = await plan_copy(
-                client, caller, path, target, move=name == "move", sequences=not no_sequences, read_types=require_types
-            )
+            originals = await read_originals(client, path, target, options, move=name == "move")
+            if no_types:
+                originals = {each: replace(node, kind=None, ttl_ms=None) for each, node in originals.items()}
+            elif count_unknown_types(originals):
+                raise ConfigError("nothing was changed; --no-types makes all copies persistent znodes")
+            plan = await plan_copy(client, caller, originals, target, move=name == "move", sequences=not no_sequences)
             require_complete(plan)
             plan.left.update(_list_remaining(originals, plan, is_move=name == "move"))
             runner = PlanRunner(plan, as_json=as_json, everything=everything)
@@ -73,8 +80,9 @@ copy = _build_command(
     "copy",
     """Copy a znode and its descendants, with their ACLs, types and sequence counters. Ephemerals are left out.
 
-    The target must not exist. After an interruption, repeat the command. ZooKeeper's servers do not reveal which
-    znodes are containers or have a TTL, so there the command needs --no-types.
+    The target must not exist. The values are those of one moment, as in `trioquorum export`. After an interruption,
+    repeat the command. ZooKeeper's servers do not reveal which znodes are containers or have a TTL, so there the
+    command needs --no-types.
     """,
 )
 
