@@ -11,6 +11,7 @@ from trioquorum.server.admin.feed import (
 )
 from trioquorum.server.client_port.admission import ClientSide
 from trioquorum.server.client_port.four_letter import refusal
+from trioquorum.server.client_port.hidden_paths import PathMask
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.tree.acl import identity_names
 
@@ -29,7 +30,9 @@ CLIENTS_HIDDEN_REASON: Final = (
 )
 
 
-def list_clients(shared: ClientSide | None, ip: str, search: str = "") -> Clients | Problem:
+def list_clients(
+    shared: ClientSide | None, ip: str, search: str = "", *, has_certificate: bool = False
+) -> Clients | Problem:
     """List the clients that match ``search`` for a page at ``ip``, under the access rule of ``cons``.
 
     ``ip`` is empty if the page has the token. Only text that the page may see is searched, because a match would reveal
@@ -42,13 +45,15 @@ def list_clients(shared: ClientSide | None, ip: str, search: str = "") -> Client
     owned, watches = shared.service.tree.ephemerals, shared.service.tree.watches
     # The routes show znodes only if ``dump`` is allowed, and identities (``top``) only if ``wchp`` is.
     hides_paths, hides_users = (refusal(shared.config, word, ip) for word in ("dump", "wchp"))
+    mask = PathMask(shared.config, shared.service.tree, "dump", "" if has_certificate else ip)
 
     def visible_paths(client: ClientState) -> Collection[str]:
         """Return all paths of a client that has few, and otherwise the first ones that match."""
         paths = () if hides_paths else owned.get(client.session, ())
         if len(paths) <= PATHS_MAX:
-            return paths
-        return list(islice((path for path in paths if search in path.lower()), PATHS_MAX)) if search else ()
+            return [*filter(mask.is_visible, paths)]
+        matching = (path for path in paths if search in path.lower() and mask.is_visible(path))
+        return list(islice(matching, PATHS_MAX)) if search else ()
 
     def visible_identities(client: ClientState) -> list[str]:
         names = [] if hides_users else identity_names(client.auth)

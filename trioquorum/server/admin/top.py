@@ -25,6 +25,7 @@ from trioquorum.server.admin.responses import CommandFailed, as_command
 from trioquorum.server.admin.settings import AdminSettings
 from trioquorum.server.admin.state import ObservedPeer
 from trioquorum.server.client_port.four_letter import NOT_SERVING, refusal
+from trioquorum.server.client_port.hidden_paths import PathMask
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.system.printable import json_line
 from trioquorum.tree.acl import identity_names
@@ -260,17 +261,17 @@ class Top:
     async def serve_websocket(self, connection: WebSocketConnection, head: Head) -> None:
         """Serve the ``/top`` WebSocket, also for other peers' pages: one message with the statistics, or an error."""
         try:
-            reply = await self._statistics(head.ip)
+            reply = await self._statistics(head)
         except CommandFailed as error:
             reply = {"error": str(error)}
         await websockets.send(connection, json_line(reply).encode(), self._settings.limits)
 
     async def _handle_request(self, head: Head) -> dict[str, Any]:
-        return await self._statistics(head.ip)
+        return await self._statistics(head)
 
-    async def _statistics(self, ip: str) -> dict[str, Any]:
+    async def _statistics(self, head: Head) -> dict[str, Any]:
         for word in WORDS:
-            if reason := refusal(self._config, word, ip):
+            if reason := refusal(self._config, word, head.ip):
                 raise CommandFailed(403, reason.strip())
         if self._state.clients is None:
             raise CommandFailed(503, NOT_SERVING.strip())
@@ -278,12 +279,14 @@ class Top:
         if self._sampler is None:
             self._requested.set()
             await trio.sleep(FIRST_WINDOW_S)
-        sampler = self._sampler
-        if sampler is None:
+        sampler, database = self._sampler, self._state.database
+        if sampler is None or database is None:
             raise CommandFailed(503, "there are no samples yet; try again")
-        return await self._describe(sampler)
+        return await self._describe(
+            sampler, PathMask(self._config, database.tree, "wchp", "" if head.subject else head.ip)
+        )
 
-    async def _describe(self, sampler: RequestSampler) -> dict[str, Any]:
+    async def _describe(self, sampler: RequestSampler, mask: PathMask) -> dict[str, Any]:
         windows = [sampler.present] if sampler.before is None else [sampler.before, sampler.present]
         seconds = max(trio.current_time() - windows[0].began, 0.001)
 
@@ -316,10 +319,10 @@ class Top:
                 for client in sorted(clients, key=lambda each: (-requests[each], -sizes[each], -watches[each]))
             ],
             "paths": [
-                {"path": path, "writes_per_s": writes[path], "reads_per_s": reads[path]}
+                {"path": mask.apply(path), "writes_per_s": writes[path], "reads_per_s": reads[path]}
                 for path in sorted(paths, key=lambda each: (-writes[each] - reads[each], each))
             ],
-            "slowest": [_describe_slow(each, now) for each in sampler.slow[:ROWS_MAX]],
+            "slowest": [_describe_slow(each, now, mask) for each in sampler.slow[:ROWS_MAX]],
         }
 
     async def _watches(self) -> Counter[ClientState]:
@@ -337,12 +340,12 @@ class Top:
         return found
 
 
-def _describe_slow(slow: SlowRequest, now: float) -> dict[str, Any]:
+def _describe_slow(slow: SlowRequest, now: float, mask: PathMask) -> dict[str, Any]:
     fields = {
         "ago_s": round(now - slow.at, 1),
         "ms": round(slow.ms, 1),
         "request": Op(slow.op).name.lower() if slow.op in set(Op) else str(slow.op),
-        "path": slow.path,
+        "path": slow.path and mask.apply(slow.path),
         "client": slow.client,
         "session": hexadecimal(slow.session),
     }
