@@ -70,7 +70,10 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
             mistyped = f"server.{sid}=127.0.0.1:{quorum[2]}:{election[2]};{secure[2]}"
             code, _, error = run("members", "--add", mistyped, *where, "--wait", "60")
             assert (code, "put ;; before a TLS address" in error) == (2, True), error
-        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}")
+        implicit = f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}"
+        code, _, error = run("members", "--add", implicit, *where, "--wait", "60")
+        assert (code, "would open a plain client port" in error) == (2, True), error
+        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};tcp://127.0.0.1:{plain}")
         wait_for_status(warns=True)
         wait_until("the log has the warning", lambda: group.servers[2].output().count(warning) == 1)
         group.stop(2)
@@ -82,7 +85,7 @@ def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_p
         assert remedy == f"server.2=127.0.0.1:{quorum[2]}:{election[2]}:participant;;127.0.0.1:{secure[2]}"
         add(remedy)
         wait_for_status(warns=False)
-        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};127.0.0.1:{plain}")
+        add(f"server.2=127.0.0.1:{quorum[2]}:{election[2]};tcp://127.0.0.1:{plain}")
         wait_for_status(warns=True)
 
         (documented,) = re.findall(r"`(server\.4=\S*;;\S*)`", PAGE.read_text())

@@ -3,13 +3,14 @@
 import json
 import socket
 from base64 import b64encode
+from contextlib import nullcontext
 from hashlib import sha1
 
 import pytest
 from typer.testing import CliRunner
 
 from trioquorum import cli
-from trioquorum.cli.members import _reject_implicit_tcp_links
+from trioquorum.cli.members import _reject_first_plain_port, _reject_implicit_tcp_links
 from trioquorum.errors import ConfigError
 from trioquorum.testing import ZooKeeper
 from trioquorum.zab.reconfig import parse_config
@@ -94,6 +95,17 @@ def test_line_without_urls_is_refused_among_websocket_members(scheme):
     _reject_implicit_tcp_links("server.2=tcp://b:2888|tcp://b:3888:participant;2181", known)
     with pytest.raises(ConfigError, match=f"write 'server.4={scheme}://"):
         _reject_implicit_tcp_links("server.2=b:2888:3888;tcp://b:2181", known)
+
+
+@pytest.mark.parametrize("uses_tls", [False, True])
+@pytest.mark.parametrize("listed", ["", ";a:2181", ";;a:2281", ";a:2181;a:2281"])
+@pytest.mark.parametrize("added", ["", ";2181", ";b:2181", ";b:2181;b:2281", ";;b:2281", ";tcp://b:2181"])
+def test_first_plain_port_beside_tls_must_be_explicit(uses_tls, listed, added):
+    known = parse_config(f"server.1=a:2888:3888:participant{listed}")
+    has_only_tls = listed == ";;a:2281" or (uses_tls and not listed)
+    is_refused = has_only_tls and added in (";2181", ";b:2181", ";b:2181;b:2281")
+    with pytest.raises(ConfigError, match="plain client port") if is_refused else nullcontext():
+        _reject_first_plain_port(f"server.2=b:2888:3888{added}", known, uses_tls=uses_tls)
 
 
 def test_command_above_the_connection_limit_names_that_limit():
