@@ -42,7 +42,15 @@ write_jaas_file() (
     echo '; };'
 )
 
-if cmp -s /secrets/client-tls/ca.crt /secrets/peer-tls/ca.crt; then
+# Prints the base64 text of each certificate in a PEM file, if there is one, on a line of its own.
+list_certificates() {
+    [ ! -e "$1" ] || LC_ALL=C awk '
+        /-----END / { if (text != "") print text; inside = 0; text = "" }
+        inside { gsub("[^A-Za-z0-9+/]", ""); text = text $0 }
+        /-----BEGIN .*CERTIFICATE-----/ && !/^[ \t]*#/ { inside = 1 }' "$1" | sort -u
+}
+
+if [ -n "$(for name in client-tls peer-tls; do list_certificates /secrets/$name/ca.crt; done | sort | uniq -d)" ]; then
     refuse "clientTls.secret and peerTls.secret have the same CA, so any of its certificates could copy all znodes;" \
         "give the peers a CA of their own"
 fi
