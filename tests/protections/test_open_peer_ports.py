@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from contextlib import nullcontext
 from itertools import product
 
 import msgspec
@@ -169,3 +170,10 @@ def test_cluster_needs_a_secret_off_loopback(tmp_path, network, secret):
     except ConfigError as error:
         refusal = str(error)
     assert ("secret=False" in refusal) == (secret is None and network != "loopback")
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_cluster_with_users_needs_a_secret_or_the_declaration(tmp_path, is_declared):
+    settings = tomllib.loads(USERS) | {"trust_peer_network": is_declared}
+    with nullcontext() if is_declared else pytest.raises(ConfigError, match="pass a secret to cluster"):
+        trioquorum.cluster("zoo1", ["zoo1", "zoo2"], tmp_path, secret=False, settings=settings)

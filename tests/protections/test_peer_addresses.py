@@ -4,13 +4,9 @@ The schemes and the protections come from the code, so a new one fails here unti
 """
 
 import json
-import os
 import re
-import sys
-from contextlib import aclosing, contextmanager
-from importlib.metadata import entry_points
+from contextlib import contextmanager
 from itertools import product
-from random import Random
 
 import msgspec
 import pytest
@@ -21,40 +17,25 @@ import trioquorum
 from tests.kit import launcher
 from tests.kit.certificates import Authority, peer_transports
 from tests.kit.samples import sample
+from tests.protections.peer_probes import (
+    DIALLED_AS,
+    FRAME_BYTES_MAX,
+    SCHEMES,
+    gets_copy,
+    gets_vote,
+    plug_ins as plug_ins,
+)
 from trioquorum import cli
 from trioquorum.config import load_peers_toml
 from trioquorum.config.peers_toml import TABLES
 from trioquorum.config.report import config_warnings
 from trioquorum.config.security import link_settings
-from trioquorum.errors import ConfigError, ConnectFailed, LinkClosed
+from trioquorum.errors import ConfigError
 from trioquorum.server.peer.environment import Surroundings, peer_transports as server_transports
-from trioquorum.server.peer.links.sasl import PeerAuthenticator
-from trioquorum.tools.backup.create import copy_tree
-from trioquorum.transport import ENTRY_POINT_GROUP, Address
-from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification
+from trioquorum.transport import Address
 
 pytestmark = [pytest.mark.realtime, pytest.mark.timeout(180)]
 
-PLUG_INS = {"tunnel": "Tunnels", "relay": "Relays"}
-PLUG_IN_SOURCE = '''
-from trioquorum.transport import Address, Transports
-
-class Tunnels:
-    """A plug-in whose links expose their bytes."""
-    below = "tcp"
-
-    async def listen(self, address, **options):
-        return await Transports()[self.below].listen(Address(self.below, address.host, address.port), **options)
-
-    async def connect(self, address, **options):
-        return await Transports()[self.below].connect(Address(self.below, address.host, address.port), **options)
-
-class Relays(Tunnels):
-    """A plug-in whose links carry only frames."""
-    below = "ws"
-'''
-
-SCHEMES = sorted({*entry_points(group=ENTRY_POINT_GROUP).names, *PLUG_INS})
 PROTECTIONS = [name for name in TABLES if name.startswith("peer_")]
 
 ENFORCED = {
@@ -70,25 +51,6 @@ ENFORCED = {
 
 ENFORCED_WITH_TOKEN = {"tcp+ws": {"peer_sasl"}, "ws": set(PROTECTIONS), "wss": set(PROTECTIONS)}
 """The protections with which a server starts if it also has ``--link-token-file``."""
-
-DIALLED_AS = {"tcp+ws": ("tcp", "ws")}
-FRAME_BYTES_MAX = 1 << 20
-
-
-@pytest.fixture(autouse=True)
-def plug_ins(tmp_path, monkeypatch):
-    """Install the plug-in transports, for this process and for its children."""
-    site = tmp_path / "site"
-    metadata = site / "plug_ins-1.dist-info"
-    metadata.mkdir(parents=True)
-    (site / "plug_ins.py").write_text(PLUG_IN_SOURCE)
-    (metadata / "METADATA").write_text("Name: plug-ins\nVersion: 1\n")
-    entries = "".join(f"{scheme} = plug_ins:{name}\n" for scheme, name in PLUG_INS.items())
-    (metadata / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\n{entries}")
-    monkeypatch.syspath_prepend(site)
-    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
-    yield
-    sys.modules.pop("plug_ins", None)
 
 
 def table(folder, protection):
@@ -153,29 +115,6 @@ def run_embedded(file):
 
 
 RUNNERS = {"serve": run_command, "Server": run_embedded}
-
-
-async def gets_copy(address, transports, sasl=None):
-    """Return whether ``trioquorum backup`` can copy the data from the quorum port at ``address``."""
-    proofs = PeerAuthenticator(sasl, lambda: "nonce", votes=False)
-    limits = {"frame_bytes_max": FRAME_BYTES_MAX, "patience_s": 0, "silence_s": launcher.WITHIN_S}
-    try:
-        await copy_tree([address], transports, Random(0), proofs=proofs, **limits)
-    except ConnectFailed:
-        return False
-    return True
-
-
-async def gets_vote(address, transports):
-    """Return whether the election port at ``address`` responds to the vote of an unlisted peer."""
-    try:
-        async with aclosing(await transports[address.scheme].connect(address, frame_bytes_max=FRAME_BYTES_MAX)) as link:
-            await link.send(encode_hello(Hello(9, str(address))))
-            await link.send(encode_notification(Notification(PeerState.LOOKING, 9, 0, round=1, peer_epoch=0)))
-            await link.receive()
-    except LinkClosed:
-        return False
-    return True
 
 
 def access_without_credentials(folder, me):
