@@ -126,9 +126,9 @@ def test_password_file_is_tried_with_and_without_surrounding_white_space(tmp_pat
 def test_revocation_lists_need_a_pem_trust_file(tmp_path, kind):
     with pytest.raises(ConfigError, match=r"a key store cannot hold the revocation lists.*use a PEM file"):
         server_context(settings(kind, crl=True))
-    # OpenSSL skips the store's bytes, so such a file would trust no certificate.
+    # OpenSSL would skip the store's bytes, so such a file would trust no certificate.
     path = tmp_path / "trust"
     path.write_bytes((STORES / f"trust.{kind}").read_bytes() + b"\n" + Authority(tmp_path).revocations())
     for crl in (True, False):
-        with pytest.raises(ConfigError, match="contains no PEM certificate"):
+        with pytest.raises(ConfigError, match="a key store, beside PEM"):
             server_context(settings(kind, trust_file=str(path), crl=crl))
