@@ -33,6 +33,7 @@ class ClientState:
         "closing",
         "driver",
         "fence",
+        "has_retracted",
         "held",
         "last_active",
         "last_op",
@@ -94,6 +95,7 @@ class ClientState:
         self.unsettled = False
         self.other_moves = 0
         self.renews_lease = False  # The client has sent a lease renewal, so it may hold a lock.
+        self.has_retracted = False  # The leader has confirmed a retraction of the session's earlier requests.
         self.skips_writes = False  # After the close, a throttled login was skipped, or the session reconnected.
         self.before: Traffic | None = None
         self.begin_counting()

@@ -13,6 +13,7 @@ from trioquorum.events import Events, LogRateLimiter, QuotaExceeded, RequestTooL
 from trioquorum.server.metrics.certificates import CertificateReport
 from trioquorum.server.metrics.collector import Summary
 from trioquorum.tree.quotas import Excess
+from trioquorum.wire.outcomes import Verdict
 
 OPS_MASK: Final = 127
 """Masking an opcode with these bits gives a unique list index."""
@@ -24,6 +25,8 @@ ACK_SAMPLE_INTERVAL_S: Final = 0.1
 ACK_SAMPLE_TIMEOUT_S: Final = 10.0
 """How long a latency sample waits for a follower's ACK before a new sample starts."""
 
+_OUTCOMES: Final = ("recovered", "resent", "unknown")
+_COUNTED_AS: Final[dict[int, str]] = {Verdict.EXECUTED: "recovered", Verdict.NEVER_EXECUTED: "resent"}
 
 _PRESERVED: Final = ("ops", "recent_reads", "recent_updates", "unreached", "slow_links", "standstill_ms") + (
     "describe_problems",
@@ -139,6 +142,8 @@ class ServerStats(msgspec.Struct):
     commits: int = 0
     learner_proposals: int = 0
     learner_commits: int = 0
+    interrupted_writes: dict[str, int] = msgspec.field(default_factory=lambda: dict.fromkeys(_OUTCOMES, 0))
+    """The writes of broken connections that clients have asked about, by the outcome that this server reported."""
     unreached: tuple[int, ...] = ()
     """Voters that did not respond to this peer's last connectivity probe."""
     describe_problems: Callable[[], Iterable[str]] = tuple
@@ -161,6 +166,10 @@ class ServerStats(msgspec.Struct):
     proposal_bytes_max: int = -1
     slow_links: dict[int, int] = {}
     """Voters that responded slowly to the last connectivity probe, with their round-trip times in milliseconds."""
+
+    def count_outcome(self, verdict: int) -> None:
+        """Count the ``Verdict`` on an interrupted write."""
+        self.interrupted_writes[_COUNTED_AS.get(verdict, "unknown")] += 1
 
     def proposed(self, sizes: Sequence[int], last_zxid: int, now: float, followers: Collection[int]) -> None:
         """Count one batch of proposals with the given sizes in bytes."""
