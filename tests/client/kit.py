@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from trioquorum.client import Client
 from trioquorum.client.client import CONFIG_NODE
-from trioquorum.errors import ConnectFailed
+from trioquorum.errors import Code, ConnectFailed
 from trioquorum.wire.client import encode_connect_response, event_frame, frame, reply
 from trioquorum.wire.jute import Record
 from trioquorum.wire.records import ConnectRequest, ConnectResponse, EventType, Op, RequestHeader, Stat, Xid
@@ -136,6 +136,13 @@ class Conversation:
 
     async def event(self, kind: EventType, path: str) -> None:
         await self.send(event_frame(kind, path, -1))
+
+    async def report_no_outcomes(self) -> None:
+        """Answer the retraction and the query that follow an interrupted write, as ZooKeeper does."""
+        xid, path = await self.expect(Op.SYNC)
+        await self.reply(xid, path)
+        xid, _ = await self.expect(Op.GET_ACL)
+        await self.reply(xid, err=Code.NONODE)
 
     async def close_session(self) -> None:
         """Expect a closeSession request and acknowledge it."""

@@ -329,7 +329,7 @@ async def test_follower_persists_history_before_new_leader_commits(autojump_cloc
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.05) as ensemble:
         leader = await ensemble.wait_serving()
         follower, other = others(ensemble, leader)
-        async with ensemble.client(leader, session_timeout_ms=4000) as client:
+        async with ensemble.client(leader, session_timeout_ms=4000, request_timeout_ms=2000) as client:
             ensemble.partition([leader], [follower, other])
             with pytest.raises(RequestFailed):
                 await client.create("/only-here")

@@ -238,8 +238,7 @@ async def test_usable_from_trio() -> None:
             assert zookeeper.tree() == {"/a": b"1"}
             zookeeper.stop()
             zookeeper.start()
-            with pytest.raises(RequestFailed, match="CONNECTIONLOSS"):
-                await client.get("/a")  # The client could not see that while its loop was blocked.
+            # The client could not see the restart while its loop was blocked, so it sends this call twice.
             assert (await client.get("/a"))[0] == b"1"
 
 

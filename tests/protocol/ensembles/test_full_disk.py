@@ -238,10 +238,8 @@ async def test_disk_that_ran_full_is_freed_by_a_purge(autojump_clock):
             await ensemble.peers[1].database.take_snapshot()
             await client.set("/state", b"kept")
             disks.leave(1, 10)
-            with pytest.raises(RequestFailed):
-                await client.create("/does-not-fit", bytes(1000))
-            await ensemble.wait_until(lambda: len(events_of(ensemble, PeerStarted)) == 2)
-            await ensemble.wait_serving()
+            await client.create("/fits-after-the-purge", bytes(1000))
+            assert len(events_of(ensemble, PeerStarted)) == 2
         assert ensemble.peers[1].database.tree.nodes["/state"].data == b"kept"
 
 
