@@ -105,6 +105,11 @@ def judge_peer_port(config: ServerConfig, address: Address, *, carries_sasl: boo
     refusal = ""
     if tables and admits is Admission.ANYBODY:
         refusal = f"{address} would accept an unauthenticated peer despite {tables}; {remedy}"
+    elif config.peer_tls is not None and is_plug_in(address.scheme):
+        refusal = (
+            f"[peer_tls] cannot encrypt the links of {address}; use tcp:// or wss://, or remove [peer_tls] if the "
+            "transport encrypts them itself"
+        )
     elif is_open and has_users(config):
         refusal = _describe_way_around_logins(config, address, admits, remedy)
     return Verdict(admits, is_open, refusal, remedy)
