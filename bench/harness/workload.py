@@ -6,6 +6,9 @@ from typing import Final, Literal
 
 import msgspec
 
+from trioquorum.errors import ConfigError
+from trioquorum.transport import Transports
+
 FOLDER: Final = Path(__file__).parents[1] / "workloads"
 GOALS: Final = "goals"
 """The name that selects every workload with a goal."""
@@ -38,6 +41,9 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     A load uses one znode per client, or random ones of ``znodes`` created beforehand, while ``idle_sessions`` only send
     pings. ``goals`` bound the ratio to ZooKeeper, ``floor_goals`` the ratio to the floor, and ``own_goals`` the figure
     itself. ``rounds`` overrides the command's option.
+
+    ``transport`` is the scheme of any installed transport, or ``tls`` for ``tcp://`` with ``[peer_tls]``. Other systems
+    always use their own. A TCP relay adds ``round_trip_ms``, so that field needs a transport that runs over TCP.
     """
 
     measure: Measure = "load"
@@ -75,6 +81,12 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             raise ValueError("round_trip_ms: a positive time between at least two peers")
         if self.znodes % self.clients:
             raise ValueError("znodes: a multiple of clients, so that each has as many")
+        if self.transport == "memory":
+            raise ValueError("transport: memory works only inside one process, but each server has its own")
+        try:
+            Transports()["tcp" if self.transport == "tls" else self.transport]
+        except ConfigError as error:
+            raise ValueError(f"transport: {error}") from None
 
     @property
     def has_goals(self) -> bool:

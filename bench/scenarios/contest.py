@@ -77,7 +77,7 @@ class Contest:
             folder,
             workload.peers,
             many_clients=workload.measure != "start",
-            transport=_transport(kind, workload),
+            transport=workload.transport,
             round_trip_ms=workload.round_trip_ms,
         )
 
@@ -180,11 +180,6 @@ def setting_of(workload: Workload) -> Setting | None:
         return None
     filled = (workload.znodes, workload.value_bytes) if workload.znodes else (0, 0)
     return (workload.peers, workload.transport, workload.round_trip_ms, *filled)
-
-
-def _transport(kind: type[Servers], workload: Workload) -> str:
-    """Return the workload's transport, or the server's default if it does not support that one."""
-    return workload.transport if workload.transport in kind.transports else kind.transports[0]
 
 
 def _prepare(ensemble: Ensemble, workload: Workload, rate_per_s: float, warm_up: WarmUp) -> Round:

@@ -40,13 +40,12 @@ class Ports:
 class Servers(ServerGroup[Server], ABC):
     """A context manager for a standalone server, or an ensemble of peers 1 to ``count``; it kills them on exit.
 
-    ``many_clients`` lifts the limit on connections from one address, and ``transport`` is used for peer links. With
-    a ``round_trip_ms``, the peers replicate through a relay that adds this delay. All other settings are the defaults.
+    ``many_clients`` lifts the limit on connections from one address, and trioquorum uses ``transport`` for its
+    peer links. With a ``round_trip_ms``, the peers replicate through a relay that adds this delay. All other settings
+    are the defaults.
     """
 
     name = ""
-    transports: tuple[str, ...] = ("tcp",)
-    """The transports that these servers support for peer links."""
     is_jvm = False
     """Whether these servers run on a JVM, to which the rule in ``harness/warm_up.py`` applies."""
     note = ""
@@ -174,8 +173,6 @@ class Trioquorum(ZooKeepers):
     """This server, run by the interpreter that runs the benchmark, from ``checkout``."""
 
     name = "trioquorum"
-    transports = ("tcp", "ws", "tls", "wss")
-    """``tls`` is ``tcp://`` with ``[peer_tls]``."""
     checkout: Path = launcher.REPOSITORY
     module: tuple[str, ...] = MODULE
     """The interpreter arguments that precede the ``trioquorum`` command line."""

@@ -154,6 +154,15 @@ def test_transport_is_applied_or_refused_in_an_existing_directory(tmp_path, monk
         assert f"--transport {wanted} contradicts" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("name", "reason"), [("unxi", "installed transports: memory, tcp"), ("memory", "one process"), ("wss", "use ws")]
+)
+def test_unusable_transport_is_refused(tmp_path, monkeypatch, name, reason) -> None:
+    result, started = start_ensemble(monkeypatch, tmp_path, "--transport", name)
+    assert (result.exit_code, started, list(tmp_path.iterdir())) == (2, (), [])
+    assert reason in " ".join(result.stderr.replace("│", "").split())
+
+
 @pytest.mark.parametrize("written_by", ["this version", "an earlier version"])
 def test_ensemble_replaces_its_own_file(tmp_path, monkeypatch, written_by) -> None:
     file = tmp_path / "peers.toml"

@@ -19,6 +19,7 @@ from bench.scenarios.contest import Contest, left_out, setting_of
 from bench.servers import comparators, etcd, java, syncobj
 from bench.servers.base import Servers, Trioquorum, ports_of, trioquorum_of
 from tests.project.bench.kit import fake_server, reply
+from tests.transports.plug_ins import install
 
 pytestmark = pytest.mark.realtime
 
@@ -39,6 +40,22 @@ def test_goal_targets_are_stricter_than_bounds(name: str) -> None:
         better = FIGURES[figure].better
         assert better
         assert goal.aim * better > goal.bound * better
+
+
+@pytest.mark.parametrize(("name", "reason"), [("unxi", "installed transports: memory, tcp"), ("memory", "one process")])
+def test_unusable_transport_is_refused(tmp_path: Path, name: str, reason: str) -> None:
+    own = tmp_path / "own.toml"
+    own.write_text(f'[small]\ntransport = "{name}"\n')
+    with pytest.raises(msgspec.ValidationError, match=reason):
+        chosen([str(own)])
+
+
+def test_servers_use_an_installed_plug_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(tmp_path, "sockets", "tests.transports.plug_ins:SocketTransport")
+    monkeypatch.syspath_prepend(tmp_path)
+    contest = Contest({"trioquorum": Trioquorum}, 1, 0.0, tmp_path, lines=None)
+    with contest._make("trioquorum", tmp_path / "servers", Workload(transport="sockets")) as servers:
+        assert servers.peers_file(1).read_text().count("sockets://") == 6
 
 
 def test_selection_combines_suites_names_and_files(tmp_path: Path) -> None:
