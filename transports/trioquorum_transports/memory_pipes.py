@@ -23,6 +23,9 @@ Tap = Callable[[tuple[str, str], int, bool, bytes, int], None]
 """Called with (connecting and listening node, listener's port, whether the connecting end sends, frame, link number).
 """
 
+Interceptor = Callable[["Outlet", bytes], None]
+"""Called with each frame instead of sending it. It passes the frame on, in any number of parts, to the outlet."""
+
 
 class Sleeper(Protocol):
     """The wait primitive of a pipe's receiver; see ``ScopedSleeper``."""
@@ -76,6 +79,7 @@ class Path(msgspec.Struct):
     breaks: Random | None = None
     stream_ports: frozenset[int] = frozenset()
     seam: Seam | None = None
+    interceptor: Interceptor | None = None
 
     def arrival_s(self, size: int) -> float:
         """Return the arrival time of a frame of ``size`` bytes sent now, and reserve its transmission time."""
@@ -98,7 +102,7 @@ class Pipe:
         self.sender = trio.lowlevel.ParkingLot()
         self.receiver = receiver
         self.stalled = False
-        self._path = path
+        self.path = path
         self._close_reason = "closed by the other end"
         self._in_flight: deque[tuple[float, bytes | None]] = deque()  # arrival time and frame; None is a close
         self._bytes = 0  # in flight and arrived
@@ -108,26 +112,37 @@ class Pipe:
         frames = len(self._in_flight) + len(self.arrived)
         return frames == 0 or (frames < BUFFER_FRAMES_MAX and self._bytes + size <= BUFFER_BYTES_MAX)
 
-    def put(self, frame: bytes | None) -> None:
+    def put(self, frame: bytes | None, delay_s: float = 0.0) -> None:
         """Send a frame, or ``None`` for a close. It never overtakes earlier frames, whatever its latency."""
-        due = self._path.arrival_s(len(frame or b""))
+        due = self.path.arrival_s(len(frame or b"")) + delay_s
         self._in_flight.append((due, frame))
         self._bytes += len(frame or b"")
-        if len(self._in_flight) > 1 or not self.receiver.waiting or self._path.cut or self.stalled:
+        if len(self._in_flight) > 1 or not self.receiver.waiting or self.path.cut or self.stalled:
             return  # The receiver already has an earlier deadline, or is woken later.
         if due > trio.current_time():
             self.receiver.wake_at(due)
         else:
             self.receiver.wake()
 
+    def hold(self) -> Callable[[], None]:
+        """Keep everything that is sent from now on in flight, until the returned function is called."""
+        barrier = (math.inf, b"")  # It is never due, so nothing after it arrives.
+        self._in_flight.append(barrier)
+
+        def release() -> None:
+            self._in_flight = deque(entry for entry in self._in_flight if entry is not barrier)
+            self.wake()
+
+        return release
+
     def breaks_link(self) -> bool:
         """Draw whether the link breaks during the next frame."""
-        path = self._path
+        path = self.path
         return path.breaks is not None and path.breaks.random() < path.break_rate
 
     def seam(self, frame: bytes, port: int) -> int:
         """Return the offset in ``frame`` at which a scripted break occurs, or 0."""
-        path = self._path
+        path = self.path
         return path.seam(frame) if path.seam is not None and port in path.stream_ports else 0
 
     def put_truncated(self, frame: bytes, port: int, kept: int = 0) -> None:
@@ -135,11 +150,15 @@ class Pipe:
 
         The prefix is ``kept`` bytes long, or of random length if ``kept`` is 0.
         """
-        path = self._path
+        path = self.path
         if not kept and path.breaks is not None and port in path.stream_ports:
             kept = path.breaks.randrange(len(frame) or 1)
         if kept:
             self.put(frame[:kept])
+        self.put_break()
+
+    def put_break(self) -> None:
+        """Break the link after the frames that were sent so far."""
         self._close_reason = "the link broke"
         self.put(None)
 
@@ -153,7 +172,7 @@ class Pipe:
 
     def deliver_due(self) -> float:
         """Move due frames to ``arrived``. Return the next arrival time, or ``inf`` if none is scheduled."""
-        if not self._in_flight or self._path.cut or self.stalled:
+        if not self._in_flight or self.path.cut or self.stalled:
             return math.inf
         now = trio.current_time()
         while self._in_flight:
@@ -169,10 +188,10 @@ class Pipe:
 
     def skip_transmission(self) -> None:
         """Treat all frames that wait for bandwidth as transmitted."""
-        path = self._path
+        path = self.path
         path.free_at_s = 0.0
         latest = trio.current_time() + path.delay_s + path.jitter_s
-        self._in_flight = deque((min(due, latest), frame) for due, frame in self._in_flight)
+        self._in_flight = deque((latest, it[1]) if latest < it[0] < math.inf else it for it in self._in_flight)
 
     def end(self, reason: str) -> None:
         """End this direction. Received frames stay readable, and frames in flight are lost."""
@@ -241,13 +260,18 @@ class Wire:
         self.back.wake()
 
     def put(self, pipe: Pipe, frame: bytes) -> None:
-        """Send a frame through ``pipe``, or break the link during it if a fault is due."""
+        """Send a frame through ``pipe`` or its interceptor, or break the link during the frame if a fault is due."""
         seam = pipe.seam(frame, self.port)
-        if not (seam or pipe.breaks_link()):
+        if seam or pipe.breaks_link():
+            pipe.put_truncated(frame, self.port, seam)
+            self.notify_sender_of_break(pipe)
+        elif pipe.path.interceptor is None:
             pipe.put(frame)
-            return
-        # The sender sees the break immediately, the receiver after the earlier frames.
-        pipe.put_truncated(frame, self.port, seam)
+        else:
+            pipe.path.interceptor(Outlet(self, pipe), frame)
+
+    def notify_sender_of_break(self, pipe: Pipe) -> None:
+        """End the link for the sender of ``pipe`` at once. The receiver first gets the earlier frames."""
         (self.back if pipe is self.there else self.there).end("the link broke")
         self.wake()
 
@@ -264,3 +288,25 @@ class Wire:
         self.back.end(reason)
         self._wires.pop(self, None)
         self.wake()
+
+
+class Outlet:
+    """One direction of a link to the listener at ``port``, as an ``Interceptor`` sees it."""
+
+    def __init__(self, wire: Wire, pipe: Pipe) -> None:
+        self.port = wire.port
+        self._wire = wire
+        self._pipe = pipe
+
+    def send(self, frame: bytes, delay_s: float) -> None:
+        """Send ``frame``, and add ``delay_s`` to its latency."""
+        self._pipe.put(frame, delay_s)
+
+    def hold(self) -> Callable[[], None]:
+        """Keep everything that is sent from now on in flight, until the returned function is called."""
+        return self._pipe.hold()
+
+    def break_link(self) -> None:
+        """Break the link after the frames that were sent so far."""
+        self._pipe.put_break()
+        self._wire.notify_sender_of_break(self._pipe)

@@ -28,6 +28,23 @@ Tap = Callable[[tuple[str, str], int, bool, bytes, int], None]
 """
 
 
+class Outlet(Protocol):
+    """One direction of a link, to which an interceptor passes frames on."""
+
+    @property
+    def port(self) -> int:
+        """The port of the link's listener."""
+
+    def send(self, frame: bytes, delay_s: float) -> None:
+        """Send ``frame``, and add ``delay_s`` to its latency."""
+
+    def hold(self) -> Callable[[], None]:
+        """Keep everything that is sent from now on in flight, until the returned function is called."""
+
+    def break_link(self) -> None:
+        """Break the link after the frames that were sent so far."""
+
+
 class Network(Protocol):
     """The network of an in-memory ensemble, such as ``trioquorum_transports.memory.MemoryNetwork``."""
 
@@ -42,6 +59,9 @@ class Network(Protocol):
 
     def heal_all(self) -> None:
         """Remove all cuts."""
+
+    def intercept(self, a: str, b: str, interceptor: Callable[[Outlet, bytes], None] | None) -> None:
+        """Call ``interceptor`` with each frame from ``a`` to ``b`` instead of sending it; ``None`` ends that."""
 
     def node_down(self, node: str) -> None:
         """Break all links and listeners of a node at once."""
