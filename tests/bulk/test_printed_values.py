@@ -67,7 +67,7 @@ def test_secret_is_hidden_on_either_side_and_has_no_digest(scene, tmp_path):
         (b"\x1b[2J\t10\n", "+\\x1b[2J\t10"),
         ("k\xf6ln\n".encode(), "+k\xf6ln"),
         (b"1\x000\n", "Binary values differ: 3 and 4 bytes"),
-        (b"\n" * (3 << 20), "Large values differ: 3 and 3,145,728 bytes"),
+        (b"\n" * 200_001, "Large values differ: 3 and 200,001 bytes"),
     ],
     ids=lambda each: ascii(each[:12]),
 )
