@@ -12,10 +12,17 @@ from tests.client.request_counts import ONE_WAY_S, play
 from tests.client.servers import backend as backend, place as place, use
 from trioquorum.client import Acl, NoAuthError, Perm, SessionExpiredError, TimedOut, blocking, connect_tcp, recipes
 from trioquorum.client.core import REQUEST_BYTES_MAX
-from trioquorum.client.recipes import Lock, Queue, delivery_count
+from trioquorum.client.recipes import Lock, Queue, delivery_count, queue_backoff
 from trioquorum.client.recipes.dead_letters import ERROR_CHARS_MAX, NO_ERROR_REPORTED
+from trioquorum.errors import LocalProtocolError
 
 realtime = pytest.mark.realtime
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    """Some of these tests run in real time. ``test_queue_backoff.py`` tests the pauses."""
+    monkeypatch.setattr(queue_backoff, "PAUSE_S_MIN", 0.001)
 
 
 async def fail_once(queue, error=None):
@@ -177,13 +184,61 @@ def test_error_of_a_letter(error, described):
     play(scenario)
 
 
+async def put_largest(queue, spare_bytes):
+    """Put a job that is ``spare_bytes`` smaller than the largest one that ``put`` accepts, and return it."""
+    for size in range(REQUEST_BYTES_MAX - 150, 0, -1):
+        with suppress(LocalProtocolError):
+            await queue.put(b"x" * size)
+            break
+    async with queue.taken():
+        await queue.put(job := b"x" * (size - spare_bytes))
+    return job
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spare_bytes", [0, 100, 200, 300, 700])
+@pytest.mark.parametrize("message", ["", "x" * 2000, "\0é" * 2000], ids=["short", "long", "escaped"])
+def test_largest_jobs_become_dead_letters_and_can_be_put_back(spare_bytes, message):
+    async def scenario(scene):
+        async with scene.client() as client:
+            job = await put_largest(queue := Queue(client, "/q", max_deliveries=1), spare_bytes)
+            await fail_once(queue, ValueError(message))
+            (letter,) = await queue.dead_letters()
+            assert (letter.data == job, letter.deliveries, await client.get_children("/q/taken")) == (True, 1, [])
+            assert letter.error.startswith("ValueError")
+            assert f"ValueError: {message}".startswith(letter.error)
+            await queue.put_back(letter)
+            async with queue.taken(timeout=0) as data:
+                assert data == job
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_lost_reply_while_the_largest_job_moves_leaves_one_intact_letter():
+    async def scenario(scene):
+        async with scene.client() as client:
+            queue = Queue(client, "/q", max_deliveries=1)
+            job = await put_largest(queue, 0)
+            for number in range(1, 30):
+                scene.lose_reply("client", number)
+                await fail_once(queue)
+                await trio.sleep(3)
+                scene.on_sent = lambda _: None
+                (letter,) = await queue.dead_letters()
+                assert (letter.data == job, await queue.size(), await client.get_children("/q/taken")) == (True, 0, [])
+                await queue.put_back(letter)
+
+    play(scenario)
+
+
 def test_job_that_is_too_large_to_move_stays_claimed_and_stops_no_other(caplog):
     async def scenario(scene):
         async with scene.client() as client:
             queue = Queue(client, "/q", max_deliveries=1)
-            await queue.put(b"x" * (REQUEST_BYTES_MAX - 400))
+            await client.create("/q/entries/entry-100-", b"x" * (REQUEST_BYTES_MAX - 80), sequence=True, parents=True)
             await queue.put(b"next")
-            await fail_once(queue, ValueError("x" * 500))
+            await fail_once(queue)
             async with queue.taken(timeout=0) as data:
                 assert data == b"next"
             assert (await queue.size(), await queue.dead_letters()) == (1, [])

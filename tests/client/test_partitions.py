@@ -1,5 +1,6 @@
 """A partition's members keep their items where they can, also if their lists differ."""
 
+import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,7 +14,7 @@ import trio
 from tests.client.kit import BACKENDS
 from tests.client.request_counts import SESSION_TIMEOUT_MS, play
 from tests.kit.launcher import WITHIN_S
-from trioquorum.client import SessionExpiredError, blocking, connect_tcp
+from trioquorum.client import SessionExpiredError, blocking, connect_tcp, recipes
 from trioquorum.client.recipes import Partition
 from trioquorum.errors import LocalProtocolError
 from trioquorum.wire.records import Op
@@ -34,7 +35,7 @@ class Group:
 
     async def join(self, name, items):
         async def run(*, task_status):
-            async with self._scene.client(name) as client:
+            async with self._scene.client(name, renew=True) as client:
                 self._partitions[name] = Partition(client, "/shards", items, name=name)
                 task_status.started()
                 with suppress(SessionExpiredError):
@@ -44,6 +45,9 @@ class Group:
 
     def leave(self, name):
         self._partitions[name].stop()
+
+    def set_items(self, name, items):
+        self._partitions[name].set_items(items)
 
     async def _work(self, name, item):
         assert item not in self.owners
@@ -157,6 +161,158 @@ def test_requests_of_a_rebalance_grow_with_the_members_and_the_moved_items(membe
         assert sum(each.op == Op.SET_DATA for each in requests) == 1
 
     play(scenario)
+
+
+@pytest.mark.parametrize("gap_s", [0, 0.003, 1])
+@pytest.mark.parametrize(("removed", "added"), [(0, 1), (1, 0), (0, 12), (6, 0), (5, 9)])
+def test_new_list_interrupts_no_item_that_stays(removed, added, gap_s):
+    async def scenario(scene):
+        group = await start_group(scene, "abc", old := shards(20))
+        gone = group.items_of("b")[:removed]  # Their removal unbalances the group.
+        new = [item for item in shards(20 + added) if item not in gone]
+        for name in "abc":
+            group.set_items(name, new)
+            await trio.sleep(gap_s)
+        assert set(await group.settle()) <= set(old).symmetric_difference(new)
+        assert sorted(group.owners) == sorted(new)
+        loads = [len(group.items_of(name)) for name in "abc"]
+        assert removed > added or max(loads) - min(loads) <= 1 + bool(removed)
+        group.leave("a")
+        await group.settle()
+        assert abs(len(group.items_of("b")) - len(group.items_of("c"))) <= 1
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_lost_reply_at_any_request_of_a_new_list_interrupts_nothing():
+    async def scenario(scene):
+        group = await start_group(scene, "ab", shards(4))
+        async with scene.client() as observer:
+            for number in range(1, 16):
+                scene.lose_reply("a", number)
+                group.set_items("a", shards(4 + number))
+                assert await group.settle() == [f"shard-{3 + number}"]
+                assert len(await observer.get_children("/shards/party")) == 2
+
+    play(scenario)
+
+
+@pytest.mark.slow
+def test_stop_at_any_moment_of_a_new_list_leaves_no_znode():
+    async def work(_):
+        await trio.sleep_forever()
+
+    async def scenario(scene):
+        async with scene.client() as client:
+            for step in range(30):
+                partition = Partition(client, "/shards", ["a"])
+                async with trio.open_nursery() as tasks:
+                    tasks.start_soon(partition.run, work)
+                    await trio.sleep(1)
+                    partition.set_items(["a", "b"])
+                    await trio.sleep(step * 0.0007)
+                    partition.stop()
+                assert await client.get_ephemerals() == []
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("outage_s", [0.5, 3 * SESSION_TIMEOUT_MS / 1000])
+def test_list_that_changes_during_an_outage_applies_at_once_and_is_published_later(outage_s):
+    async def scenario(scene):
+        group = await start_group(scene, "a", ["x", "y"])
+        scene.cut("a")
+        group.set_items("a", ["y", "z"])
+        await trio.sleep(0.01)
+        assert group.items_of("a") == ["y"]
+        await trio.sleep(outage_s)
+        scene.heal("a")
+        assert "x" not in await group.settle(10)
+        assert group.items_of("a") == ["y", "z"]
+
+    play(scenario)
+
+
+def test_item_that_is_removed_and_added_at_once_runs_again():
+    async def scenario(scene):
+        group = await start_group(scene, "a", ["x", "y"])
+        group.set_items("a", [])
+        group.set_items("a", ["x", "y"])
+        assert await group.settle() == group.items_of("a") == ["x", "y"]
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("api", [recipes, blocking])
+@pytest.mark.parametrize("item", ["https://example.org/feed", "", "a/", "/a", "..", "a/./b", "a\n", "\U0001f600"])
+def test_invalid_item_is_refused_when_it_is_given(api, item):
+    with pytest.raises(ValueError, match="is not valid in a znode's path"):
+        api.Partition(blocking.Client(), "/shards", ["a", item])
+    with pytest.raises(ValueError, match="is not valid in a znode's path"):
+        api.Partition(blocking.Client(), "/shards", ["a"]).set_items([item])
+
+
+def test_refused_list_leaves_the_member_running():
+    async def scenario(scene):
+        group = await start_group(scene, "a", items := ["eu/west", "ü .x"])
+        for invalid in (["a//b"], [Random(0).randbytes(2**20).hex()]):
+            with pytest.raises(ValueError, match=r"is not valid|the limit is"):
+                group.set_items("a", invalid)
+        assert (await group.settle(), group.items_of("a")) == ([], items)
+
+    play(scenario)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_work_can_change_the_list(backend, server, path):
+    async def main():
+        async def work(item):
+            started.append(item)
+            if item == "c":
+                partition.stop()
+            else:
+                partition.set_items([chr(ord(item) + 1)])
+            await anyio.sleep_forever()
+
+        async with connect_tcp(server.hosts) as client:
+            partition, started = Partition(client, path, ["unused"]), []
+            partition.set_items(["a"])
+            with anyio.fail_after(WITHIN_S):
+                await partition.run(work)
+            assert (started, await client.get_ephemerals()) == (["a", "b", "c"], [])
+
+    anyio.run(main, backend=backend)
+
+
+@pytest.mark.realtime
+def test_blocking_member_changes_its_list(client, path):
+    partition, events = blocking.Partition(client, path, ["unused"]), queue.SimpleQueue()
+
+    def work(item):
+        events.put(f"started {item}")
+        try:
+            item.sleep(WITHIN_S)
+        finally:
+            events.put(f"stopped {item}")
+
+    def next_two():
+        return sorted(events.get(timeout=WITHIN_S) for _ in range(2))
+
+    partition.set_items(["a", "b"])
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(partition.run, work)
+        try:
+            assert next_two() == ["started a", "started b"]
+            with pytest.raises(ValueError, match="the limit is"):
+                partition.set_items([Random(0).randbytes(2**20).hex()])
+            partition.set_items(iter(["b", "c"]))
+            assert next_two() == ["started c", "stopped a"]
+        finally:
+            partition.stop()
+        running.result(WITHIN_S)
+    assert next_two() == ["stopped b", "stopped c"]
 
 
 def test_list_above_the_request_limit_is_refused():

@@ -51,6 +51,44 @@ def test_workers_list_a_backlog_once_per_connection(workers, timeout):
     run(0, main)
 
 
+@pytest.mark.parametrize("outcome", ["slow", "failing"])
+def test_long_jobs_and_pauses_list_the_backlog_once(outcome):
+    async def main():
+        async def work(_):
+            if next(remaining) == 1:
+                queue.stop()
+            if outcome == "failing":
+                raise ValueError
+            await trio.sleep(3 * queue_index.IDLE_S)
+
+        async with open_clients() as (client, traffic, other):
+            await fill(other)
+            queue, remaining = Queue(client, "/q", max_deliveries=2), iter(range(10, 0, -1))
+            await queue.run(work)
+            assert traffic.count_backlog_lists() == 1
+            await trio.sleep(2 * queue_index.IDLE_S)
+            assert "/q" not in client.shared_session.recipe_state
+
+    run(0, main)
+
+
+def test_index_does_not_grow_while_other_workers_pass_a_long_job():
+    async def main():
+        async with open_clients() as (client, _, other):
+            await fill(other)
+            async with Queue(client, "/q").taken():
+                for _ in range(5):
+                    batch = other.transaction()
+                    for number in range(JOBS):
+                        batch.create(f"/q/entries/brief-{number}").delete(f"/q/entries/brief-{number}")
+                    await batch.commit()
+                await client.sync()
+                assert len(client.shared_session.recipe_state["/q"]._heap) < 3 * JOBS
+            assert await take_together(client, 3) == [1, 2, 3]
+
+    run(0, main)
+
+
 @pytest.mark.parametrize("is_connected", [True, False])
 def test_idle_workers_list_a_new_backlog_once(is_connected):
     async def main():

@@ -3,12 +3,12 @@
 A path is a string that starts with ``/``; the root is ``/``.
 """
 
-import re
 from collections.abc import Container, Iterable, Iterator
 from heapq import merge
 from typing import Final
 
 from trioquorum.wire.jute import Text
+from trioquorum.wire.paths import ILLEGAL_IN_PATH
 
 ROOT: Final = "/"
 SYSTEM: Final = "/zookeeper"
@@ -17,10 +17,6 @@ CONFIG: Final = "/zookeeper/config"
 SPECIAL: Final = frozenset({ROOT, SYSTEM, QUOTA, CONFIG})
 """Paths that no client may delete."""
 
-_ILLEGAL = re.compile(
-    r"//|/$|/\.\.?(?:/|$)|[\0-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff\U00010000-\U0010ffff]",
-)
-
 
 def validate_path(path: Text) -> bool:
     """Whether a node may have this path: absolute, no empty, ``.`` or ``..`` component, no forbidden character."""
@@ -28,7 +24,7 @@ def validate_path(path: Text) -> bool:
         return False
     if path.isascii() and path.isprintable() and not ("//" in path or "/." in path or path[-1] == "/"):
         return True  # Fast path for nearly all paths, much cheaper than the regular expression below.
-    return path == ROOT or _ILLEGAL.search(path) is None
+    return path == ROOT or ILLEGAL_IN_PATH.search(path) is None
 
 
 def is_well_formed(path: Text) -> bool:

@@ -113,7 +113,7 @@ crashed_job_is_delivered_without_limit = Bug(
 
 dead_letter_is_written_after_its_entry_is_deleted = Bug(
     edit(
-        "client.recipes.dead_letters:move_to_dead_letters",
+        "client.recipes.dead_letters:_add_move",
         "batch.delete(claim.entry_path).create(",
         "await session.delete(claim.entry_path); batch.create(",
     ),
@@ -121,8 +121,18 @@ dead_letter_is_written_after_its_entry_is_deleted = Bug(
 )
 
 member_ignores_the_lists_of_the_others = Bug(
-    edit("client.recipes.partitions:_Assigner._assign", "len(lists) < len(members)", "True"),
+    edit("client.recipes.partitions:_assign", "len(lists) < len(members)", "True"),
     Simulator("every listed item has an owner once the faults end", workloads=("shards",), seeds=6, safety_s=10.0),
+)
+
+consumer_does_not_pause_after_a_failure = Bug(
+    prepend("client.recipes.queue_backoff:FailureBackoff.wait", "return"),
+    Simulator("a consumer pauses after a failure", workloads=("jobs",), seeds=4, safety_s=20.0),
+)
+
+new_list_rebalances_all_items = Bug(
+    prepend("client.recipes.assignment:rebalance", "movable = None"),
+    Simulator("a new list interrupts no item that stays", workloads=("shards",), seeds=12, safety_s=10.0),
 )
 
 counter_adds_again_after_a_lost_reply = Bug(

@@ -1,6 +1,7 @@
-"""Queues and partitions work beside kazoo and the previous release's workers, on our servers and on ZooKeeper."""
+"""Queues and partitions work beside kazoo and the workers of earlier releases, on our servers and on ZooKeeper."""
 
 import os
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -12,13 +13,24 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.client.servers import KINDS, place as place
-from tests.kit.earlier_versions import PREVIOUS, ROOT, extract_source
+from tests.kit.earlier_versions import COMMITS, ROOT, extract_source
 from tests.kit.launcher import WITHIN_S, wait_until
 from trioquorum.client import Code
 from trioquorum.client.blocking import Client, Queue, delivery_count
 
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(180)]
 on_one_server = pytest.mark.parametrize("place", [KINDS[0], KINDS[2]], indirect=True)
+
+RELEASES = {"0.10.0": "cae4f113717543c4e97efa5eb64df587d59eb97a", "0.11.0": "f0f101ee79633d08b03a7c08caae422ea123887e"}
+"""The last release that deals out items in turn, and the first one that stores an assignment."""
+
+
+@pytest.fixture
+def extract(tmp_path, monkeypatch):
+    """Return a function that extracts the source of one of the ``RELEASES``."""
+    for version, commit in RELEASES.items():
+        monkeypatch.setitem(COMMITS, version, commit)
+    return lambda version: extract_source(version, tmp_path)
 
 
 class Service:
@@ -31,8 +43,8 @@ class Service:
             self.client.ensure(path)
         self.jobs = Queue(self.client, "/jobs")
 
-    def start(self, name, items, source=ROOT):
-        limit = ["2"] if source == ROOT else []
+    def start(self, name, items, source=ROOT, *, has_limit=True):
+        limit = ["2"] if has_limit else []
         command = [sys.executable, Path(__file__).with_name("worker.py"), self.hosts, name, items, *limit]
         environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{source / 'transports'}"}
         self.workers[name] = self._stack.enter_context(subprocess.Popen(command, env=environment))
@@ -77,15 +89,15 @@ def service(place):
 
 
 @on_one_server
-def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, tmp_path):
-    previous, jobs = extract_source(PREVIOUS, tmp_path), []
+def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, extract):
+    previous, jobs = extract("0.10.0"), []
 
     def run_jobs():
         jobs.extend(batch := [f"job{len(jobs) + number}" for number in range(10)])
         service.jobs.put_all(job.encode() for job in batch)
 
     for name in "abc":
-        service.start(name, "uvwxyz", previous)
+        service.start(name, "uvwxyz", previous, has_limit=False)
     service.wait_for_shares(a="ux", b="vy", c="wz")
     for name in "ba":
         run_jobs()
@@ -111,6 +123,38 @@ def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, tmp_path):
     assert service.count_starts() == Counter([*jobs, "fatal", "fatal"])
     (survivor,) = [name for name, worker in service.workers.items() if worker.poll() is None]
     service.wait_for_shares(**{survivor: "stuvwxyz" if survivor == "c" else "uvwxyz"})
+
+
+@on_one_server
+@pytest.mark.parametrize("first", ["earlier", "current"])
+def test_members_change_their_lists_beside_workers_that_cannot(first, service, extract):
+    """The member that joins first computes the assignments after a join or a departure."""
+    sources = {"earlier": extract("0.11.0"), "current": ROOT}
+    service.start(first, "uvwxyz", sources[first])
+    service.wait_for_loads(6)
+    service.start(second := "current" if first == "earlier" else "earlier", "uvwxyz", sources[second])
+    service.wait_for_loads(3, 3)
+
+    before = service.read_owners()
+    removed = next(item for item, (owner, _) in before.items() if owner == "current")
+    service.client.create("/items", "stuvwxyz".replace(removed, "").encode())
+    service.workers["current"].send_signal(signal.SIGUSR1)
+    service.wait_for_loads(4, 4)
+    after = service.read_owners()
+    assert {item: owner for item, (owner, _) in after.items() - before.items()} == {
+        removed: "earlier",
+        **dict.fromkeys("st", "current"),
+    }
+
+    service.jobs.put_all([b"broken", *(jobs := [f"job{number}".encode() for number in range(20)])])
+    wait_until("the jobs are done", lambda: service.jobs.size() == 0)
+    assert [(each.data, each.deliveries) for each in service.jobs.dead_letters()] == [(b"broken", 2)]
+    assert service.count_starts() == Counter([*map(bytes.decode, jobs), "broken", "broken"])
+
+    service.start("third", "uvwxyz", sources["earlier"])
+    service.wait_for_loads(2, 3, 3)
+    service.stop("current")
+    service.wait_for_loads(3, 3)
 
 
 @on_one_server

@@ -1,6 +1,7 @@
 """A worker process for any release: ``worker.py HOSTS NAME ITEMS [MAX_DELIVERIES]``.
 
 It owns shards and processes jobs, and records both in znodes. The job ``fatal`` kills it, and SIGTERM ends it cleanly.
+The job ``broken`` raises an exception. SIGUSR1 makes it take its list of items from the znode ``/items``.
 """
 
 import math
@@ -25,12 +26,19 @@ def main(hosts, name, items, limit=""):
         client.create(f"/started/{job.decode()}-", sequence=True)
         if job == b"fatal":
             os.kill(os.getpid(), signal.SIGKILL)
+        if job == b"broken":
+            raise ValueError(job)
+
+    def reload_items():
+        partition.set_items(list(client.get("/items")[0].decode()))
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt), ThreadPoolExecutor() as pool, Client(hosts, session_timeout_ms=4000) as client:
         jobs = Queue(client, "/jobs", max_deliveries=int(limit)) if limit else Queue(client, "/jobs")
         pool.submit(jobs.run, process)
-        Partition(client, "/shards", list(items), name=name).run(own)
+        partition = Partition(client, "/shards", list(items), name=name)
+        signal.signal(signal.SIGUSR1, lambda *_: pool.submit(reload_items))
+        partition.run(own)
 
 
 if __name__ == "__main__":

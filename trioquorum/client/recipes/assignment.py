@@ -6,10 +6,12 @@ lists them and has at least two fewer. Each move lowers the sum of the squared l
 
 Members with equal lists therefore end within one item of each other. If all lists are equal, no balanced assignment is
 closer to the previous one.
+
+When a running member changes its list, only the items that it adds may move for balance, so no other is interrupted.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 
 Assignment = Mapping[str, Collection[str]]
 """The items of each member."""
@@ -18,15 +20,20 @@ _Listers = int
 """The members that list an item, as a bit mask of their positions."""
 
 
-def rebalance(lists: Mapping[str, frozenset[str]], previous: Assignment) -> dict[str, list[str]]:
-    """Give each item in the members' ``lists`` to one member that lists it, and change ``previous`` only as needed."""
+def rebalance(
+    lists: Mapping[str, frozenset[str]], previous: Assignment, movable: Container[str] | None = None
+) -> dict[str, list[str]]:
+    """Give each item in the members' ``lists`` to one member that lists it, and change ``previous`` only as needed.
+
+    With ``movable``, no other item is taken from an owner that still lists it, even if the loads stay uneven.
+    """
     members = sorted(lists)
     unowned = _find_listers([lists[member] for member in members])
     loads = _Loads(len(members))
     for position, member in enumerate(members):
         for item in sorted(lists[member].intersection(previous.get(member, ()))):
             if listers := unowned.pop(item, 0):
-                loads.add(position, listers, item)
+                loads.add(position, listers if movable is None or item in movable else 1 << position, item)
 
     groups: defaultdict[_Listers, list[str]] = defaultdict(list)
     for item in sorted(unowned):

@@ -2,9 +2,14 @@
 
 Each is a child of ``PATH/dead``, where kazoo and earlier releases never look. Its data is one line of JSON with the
 count and the error, followed by the entry's data. One transaction moves an entry in either direction.
+
+That transaction must fit into a request, so the error of a large entry is shortened. The very largest entries leave no
+space for the line of JSON. They are moved without it, and a second request adds it.
 """
 
 import traceback
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,12 +21,14 @@ from trioquorum.client.recipes.queue_claims import EntryClaim
 from trioquorum.client.recipes.queue_index import sort_key
 from trioquorum.client.recipes.queue_puts import new_entry_prefix
 from trioquorum.client.recipes.retry import ensure, retry_call
-from trioquorum.client.recipes.waiters import Contender, describe
+from trioquorum.client.recipes.waiters import describe
 from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed, leaves
 from trioquorum.wire.records import Acl, Perm
 
 ERROR_CHARS_MAX: Final = 1000
+ERROR_CHARS_MIN: Final = 50
+"""An error is shortened to less than this only in a request of its own, which has more space than the transaction."""
 
 NO_ERROR_REPORTED: Final = "no error was reported: the consumer may have crashed or lost its session"
 
@@ -55,37 +62,70 @@ async def move_to_dead_letters(claim: EntryClaim, data: bytes, deliveries: int, 
 
     If the servers refuse the letter, the claim is kept, so that the entry neither is lost nor stops other consumers.
     """
-    session, folder = claim.session, f"{claim.queue}/dead"
-    letter = msgspec.json.encode(_Header(deliveries, error)) + b"\n" + data
-    prefix = new_entry_prefix(session, sort_key(claim.name)[0])
-
-    async def move(batch: Transaction) -> None:
-        await session.ensure(folder)
-        acl = await _read_acl_for_copy(session, claim.entry_path)
-        batch.delete(claim.entry_path).create(f"{folder}/{prefix}", letter, acl=acl, sequence=True)
-
     LOGGER.warning("moving %s to the dead letters after delivery %d: %s", claim.entry_path, deliveries, error)
     try:
-        await claim.release(move)
+        for letter in _encode_shorter(data, deliveries, error, ERROR_CHARS_MIN):
+            with suppress(LocalProtocolError):  # The request is too large, and was not sent.
+                await claim.release(partial(_add_move, claim, letter))
+                return
+        await _move_largest(claim, data, deliveries, error)
     except (RequestFailed, LocalProtocolError) as refusal:
         problem = "cannot move %s to the dead letters, so it stays claimed until this client's session ends: %s"
         LOGGER.error(problem, claim.entry_path, refusal)
 
 
+def _encode_shorter(data: bytes, deliveries: int, error: str, chars_min: int) -> Iterator[bytes]:
+    """Yield the data of a letter with the whole error, and then with halves of it that have at least ``chars_min``."""
+    while True:
+        yield msgspec.json.encode(_Header(deliveries, error)) + b"\n" + data
+        if not error or len(error := error[: len(error) // 2]) < chars_min:
+            return
+
+
+async def _add_move(claim: EntryClaim, letter: bytes, batch: Transaction, prefix: str = "") -> None:
+    """Add the operations that replace the claimed entry with a znode that has the data ``letter``."""
+    session, folder = claim.session, f"{claim.queue}/dead"
+    prefix = prefix or new_entry_prefix(session, sort_key(claim.name)[0])
+    await session.ensure(folder)
+    acl = await _read_acl_for_copy(session, claim.entry_path)
+    batch.delete(claim.entry_path).create(f"{folder}/{prefix}", letter, acl=acl, sequence=True)
+
+
+async def _move_largest(claim: EntryClaim, data: bytes, deliveries: int, error: str) -> None:
+    """Move an entry in a transaction that is smaller than its ``put``. Then add the header, and release the claim."""
+
+    async def move() -> str:
+        await _add_move(claim, data, batch := claim.session.transaction(), f"entry-{sort_key(claim.name)[0]:03d}-")
+        return str((await batch.commit())[-1])
+
+    if path := await retry_call(move, Code.NONODE):
+        for letter in _encode_shorter(data, deliveries, error, 0):
+            with suppress(LocalProtocolError):
+                await retry_call(partial(claim.session.set, path, letter), Code.NONODE, Code.NOAUTH)
+                break
+    await claim.release()
+
+
+async def list_letter_names(client: Client, queue: str) -> list[str]:
+    """Return the names of the dead letters of the queue at ``queue``, oldest first."""
+    names = await retry_call(partial(client.get_children, f"{queue}/dead"), Code.NONODE) or []
+    return sorted(names, key=lambda name: sort_key(name)[1:])
+
+
 async def read_dead_letters(client: Client, queue: str) -> list[DeadLetter]:
     """Return the dead letters of the queue at ``queue``, oldest first."""
-    names = await retry_call(partial(client.get_children, f"{queue}/dead"), Code.NONODE) or []
-    names.sort(key=lambda name: sort_key(name)[1:])
-    return [_parse(each) for each in await describe(client, f"{queue}/dead", names)]
+    names = await list_letter_names(client, queue)
+    return [parse_letter(str(each), each.data) for each in await describe(client, f"{queue}/dead", names)]
 
 
-def _parse(znode: Contender) -> DeadLetter:
-    line, _, data = znode.data.partition(b"\n")
+def parse_letter(name: str, stored: bytes) -> DeadLetter:
+    """Return the dead letter whose znode is called ``name``, and has the data ``stored``."""
+    line, _, data = stored.partition(b"\n")
     try:
         header = msgspec.json.decode(line, type=_Header)
     except msgspec.DecodeError, UnicodeDecodeError:
-        return DeadLetter(str(znode), znode.data, 0, "this znode was not written by a queue")
-    return DeadLetter(str(znode), data, header.deliveries, header.error)
+        return DeadLetter(name, stored, 0, "this znode was not written by a queue")
+    return DeadLetter(name, data, header.deliveries, header.error)
 
 
 def letter_path(queue: str, letter: DeadLetter) -> str:

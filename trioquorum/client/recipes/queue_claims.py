@@ -24,6 +24,11 @@ from trioquorum.wire.records import Stat
 _CANNOT_COUNT: Final = (Code.NOAUTH, Code.QUOTAEXCEEDED, Code.NOCHILDRENFOREPHEMERALS)
 
 
+def stored_deliveries(entry: Stat) -> int:
+    """Return the number of deliveries that consumers have counted in the Stat of an entry."""
+    return entry.cversion // 2 - entry.version
+
+
 class EntryClaim:
     """The claim on an entry of the queue at ``queue``: an ephemeral znode whose data is unique to one consumer task."""
 
@@ -52,7 +57,7 @@ class EntryClaim:
 
     def count_deliveries(self, entry: Stat) -> int:
         """Return the deliveries of the claimed entry, including the present one."""
-        return max(1, entry.cversion // 2 - entry.version + (0 if self._is_counted else 1))
+        return max(1, stored_deliveries(entry) + (0 if self._is_counted else 1))
 
     def _claim_path(self, name: str) -> str:
         return f"{self.queue}/taken/{name}"

@@ -1,6 +1,7 @@
-"""The shards workload: the members of a partition list different items, and join, leave and get cut off.
+"""The shards workload: the members of a partition change their lists, and join, leave and get cut off.
 
-The members that are present when the run ends stay until every item that one of them lists has an owner.
+The members that are present when the run ends stay until every item that one of them lists has an owner. They then
+change their lists once more. Without faults, joins and departures, that must interrupt only the changed items.
 """
 
 from functools import partial
@@ -20,10 +21,14 @@ ITEMS: Final = tuple("abcdefg")
 TIMEOUT_MS: Final = 4_000
 MEMBERSHIP_S_MAX: Final = 8.0
 CUT_OFF_SHARE: Final = 0.3
+LIST_CHANGES_MAX: Final = 3
 POLL_S: Final = 0.25
 
 SETTLE_TIMEOUT_S: Final = 60.0
 """Time for the sessions of departed members to expire, and for their items to move."""
+
+QUIET_S: Final = 3 * TIMEOUT_MS / 1000
+"""If no work has started or ended for this long, the sessions of departed members have expired."""
 
 
 class Shards(Workload):
@@ -38,6 +43,11 @@ class Shards(Workload):
         self._owners: dict[str, list[str]] = {item: [] for item in ITEMS}
         self._overlaps: list[tuple[str, list[str]]] = []
         self._unowned: list[str] = []
+        self._partitions: dict[str, Partition] = {}
+        self._unlisted: list[tuple[str, str]] = []
+        self._ended: set[str] = set()
+        self._interrupted: list[str] = []
+        self._changed_at = 0.0
         self._settled = trio.Event()
 
     async def run(self) -> None:
@@ -46,11 +56,38 @@ class Shards(Workload):
             nursery.start_soon(super().run)
             while not self.context.over:  # noqa: ASYNC110 - the context has no event
                 await trio.sleep(POLL_S)
-            with trio.move_on_after(SETTLE_TIMEOUT_S):
-                while self._find_unowned():  # noqa: ASYNC110 - the condition spans all members
-                    await trio.sleep(POLL_S)
-            self._unowned = self._find_unowned()
+            await self._settle()
+            if not self._unowned:
+                await self._change_settled_lists()
             self._settled.set()
+
+    async def _change_settled_lists(self) -> None:
+        self._ended.clear()
+        changed = set(self.rng.sample(ITEMS, 2))
+        for name in list(self._lists):
+            self._set_items(name, sorted(changed.symmetric_difference(self._lists[name])))
+        await self._settle()
+        self._interrupted = sorted(self._ended - changed)
+
+    async def _settle(self) -> None:
+        self._changed_at = trio.current_time()
+        with trio.move_on_after(SETTLE_TIMEOUT_S):
+            while self._find_unowned() or trio.current_time() < self._changed_at + QUIET_S:  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+        self._unowned = self._find_unowned()
+
+    def _set_items(self, name: str, items: list[str]) -> None:
+        self._lists[name] = items
+        self._partitions[name].set_items(items)
+
+    def _draw_items(self) -> list[str]:
+        return self.rng.sample(ITEMS, self.rng.randint(2, len(ITEMS)))
+
+    async def _change_items(self, name: str) -> None:
+        for _ in range(self.rng.randint(0, LIST_CHANGES_MAX)):
+            await trio.sleep(self.rng.uniform(0.0, MEMBERSHIP_S_MAX / 2))
+            if not self.context.over:
+                self._set_items(name, self._draw_items())
 
     def _find_unowned(self) -> list[str]:
         return sorted({item for items in self._lists.values() for item in items if not self._owners[item]})
@@ -60,11 +97,12 @@ class Shards(Workload):
 
     async def _take_part(self, name: str, client: Client) -> None:
         self.context.history.latest(name).forgets = True  # A member's watch ends with or without a connection.
-        self._lists[name] = self.rng.sample(ITEMS, self.rng.randint(2, len(ITEMS)))
-        partition = Partition(client, PARTITION, self._lists[name], name=name)
+        self._lists[name] = self._draw_items()
+        partition = self._partitions[name] = Partition(client, PARTITION, self._lists[name], name=name)
         try:
             async with task_group() as tasks:
                 tasks.start_soon(partition.run, partial(self._own, name))
+                tasks.start_soon(self._change_items, name)
                 await self._stay(name)
                 self.rng.choice((partition.stop, tasks.cancel_scope.cancel))()
         finally:
@@ -87,12 +125,19 @@ class Shards(Workload):
         owners.append(name)
         if len(owners) > 1:
             self._overlaps.append((item, list(owners)))
+        if item not in self._lists[name]:
+            self._unlisted.append((name, item))
+        self._changed_at = trio.current_time()
         try:
             await trio.sleep_forever()
         finally:
             owners.remove(name)
+            self._ended.add(item)
+            self._changed_at = trio.current_time()
 
     def check(self, truth: CommittedHistory) -> None:
         """Check the owners that the members have reported."""
         invariant(not self._overlaps, "an item has one owner at a time", overlaps=self._overlaps[:3])
         invariant(not self._unowned, "every listed item has an owner once the faults end", unowned=self._unowned)
+        invariant(not self._unlisted, "a member starts only the items that it lists", member_item=self._unlisted[:3])
+        invariant(not self._interrupted, "a new list interrupts no item that stays", interrupted=self._interrupted)
