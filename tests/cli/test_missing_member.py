@@ -36,6 +36,8 @@ OTHERS = {
     "copy": ["/a", "/c"],
     "move": ["/c", "/d"],
     "deploy": ["{folder}/config", "/d"],
+    "locks": [],
+    "queue": ["/jobs"],
     "quota": ["/b", "--count", "5"],
     "delete": ["/a"],
     "members": [],
@@ -90,6 +92,7 @@ def test_missing_member_is_named(fault, tmp_path):
         known = {"folder": tmp_path}
         (tmp_path / "config").mkdir()
         (tmp_path / "config/flag").write_text("on")
+        assert run("create", "/jobs/entries", "--parents", *target).exit_code == 0
         for name, words in OTHERS.items():
             result = run(name, *(word.format(**known) for word in words), *target)
             assert result.exit_code == 0, (name, result.output)

@@ -47,10 +47,12 @@ CALLS = {
     "history": (["/node"], "create"),
     "import": (["{tmp}/export.json"], ""),
     "lock": (["/lock", "--", sys.executable, "-c", "print('has' + ' run')"], "has run"),
+    "locks": (["/node"], "no lock"),
     "ls": (["/"], "node"),
     "members": ([], "participant"),
     "move": (["/node/child", "/moved", "--dry-run"], "would delete"),
     "prompt": ([], "value"),
+    "queue": (["/jobs"], "0 waiting"),
     "quota": (["/node"], ""),
     "sessions": ([], ""),
     "set": (["/node", "value"], ""),
@@ -175,6 +177,7 @@ def test_command_works_with_one_name(ensemble, fault, command, monkeypatch, tmp_
     ensemble.wait_serving()
     leader = f"{IPS[ensemble.leader()]}:{ensemble.port}"
     run("create", "/node/child", "-E", leader)
+    run("create", "/jobs/entries", "--parents", "-E", leader)
     assert run("export", "/node", tmp_path / "export.json", "-E", leader).exit_code == 0
     own, expected = CALLS[command]
     arguments = [command, *ensemble.list_options(command), *(each.replace("{tmp}", str(tmp_path)) for each in own)]

@@ -27,6 +27,8 @@ WORKS = {
     "delete /deleted {login}": "",
     "acl /kept {login}": "world:anyone",
     "quota {login}": "no quota",
+    "locks /held {login}": "the holder",
+    "queue /jobs {login}": "1 waiting",
     "export /kept {login}": "value",
     "import {top}/export.json --to /imported {login}": "",
     "deploy {top}/files /deployed {login}": "",
@@ -66,6 +68,8 @@ def places(tmp_path_factory):
     with instance as client:
         for path in ("/kept", "/changed", "/deleted", "/moving"):
             client.create(path, b"value")
+        client.create("/held/x__lock__", b"the holder", ephemeral=True, sequence=True, parents=True)
+        client.create("/jobs/entries/entry-100-", b"job", sequence=True, parents=True)
         login = f"-E {me} --auth-file {top}/login"
         assert run(f"export /kept {top}/export.json {login}").exit_code == 0
         yield {"top": top, "data": top / "data", "at": f"-E {me}", "login": login, "loopback": instance.hosts}

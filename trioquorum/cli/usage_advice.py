@@ -86,6 +86,8 @@ EXAMPLES: Final = {
     "delete": "delete /app --recursive",
     "handover": "handover --to 2 --ensemble peers.toml",
     "lock": "lock /job -- ls -l",
+    "locks": "locks /app",
+    "queue": "queue /jobs --put-back all",
     "follow": "follow /app",
     "acl": "acl /app world:anyone:r",
     "digest": "digest ann",

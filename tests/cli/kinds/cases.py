@@ -214,6 +214,34 @@ def run_lock(site):
         assert (code, "has run" in process.output()) == (0, True), process.output()
 
 
+@case("locks")
+def run_locks(site):
+    config = site.load_config(pick_server(site))
+    if config.local_sessions and not config.local_sessions_upgrading:  # No client can hold a lock.
+        site.expect("locks", "/app", says="no lock")
+        return
+    process = site.launch("create", "/held/x__lock__", "the holder", "--ephemeral", "--sequence", "--parents")
+    try:
+        wait_until("the holder is shown", lambda: "the holder" in site.run("locks", "/held").stdout, 30)
+        (report,) = parse_lines(site.expect("locks", "/held", "--json"))
+        assert report["holders"][0]["client"], f"the holder has no address: {site.run('locks', '/held').output}"
+        interrupt_after(process, "/held/x__lock__")
+    finally:
+        process.kill()
+
+
+@case("queue")
+def run_queue(site):
+    for job in ("kept", "unwanted"):
+        letter = f'{{"deliveries":3,"error":"KeyError"}}\n{job}'
+        site.expect("create", "/jobs/dead/entry-100-", letter, "--sequence", "--parents")
+    site.expect("queue", "/jobs", says="KeyError")
+    site.expect("queue", "/jobs", "--discard", 1)
+    site.expect("queue", "/jobs", "--put-back", "all")
+    _, job = parse_lines(site.expect("queue", "/jobs", "--json"))
+    assert (job["state"], job["data"]) == ("waiting", "kept")
+
+
 @case("history")
 def run_history(site):
     site.expect("history", "/app/child", says="create")
