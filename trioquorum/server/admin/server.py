@@ -129,7 +129,9 @@ class Admin:
             if type(event) in ELECTION_EVENTS and not self.hub.is_routine(event):
                 self.past.add(self.hub.wall_ms(), event)
             elif type(event) is ClientKnown and self.records_clients:
-                self.clients.add(self.hub.wall_ms(), msgspec.to_builtins(event) | {"after_zxid": self.state.zxid})
+                service = None if self.state.clients is None else self.state.clients.service
+                after_zxid = max(self.state.zxid, 0 if service is None else service.logins.fence)
+                self.clients.add(self.hub.wall_ms(), msgspec.to_builtins(event) | {"after_zxid": after_zxid})
 
     async def _feed(self, connection: WebSocketConnection, head: Head) -> None:
         limits = self.settings.limits

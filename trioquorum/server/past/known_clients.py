@@ -3,9 +3,8 @@
 A peer with an admin port records its own clients in a file next to its data: one JSON object per line, oldest first, as
 ``admin/event_file.py`` writes them.
 
-A session's address and identities change with each reconnection and login. So each record has the last zxid that the
-peer had applied, and describes only the session's later writes. A write that is still in flight when its client logs in
-counts as a later one.
+A session's address and identities change with each reconnection and login. So each record has a zxid, and describes
+only the session's later writes. The writes that were in flight at the change precede it (``pipeline/logins.py``).
 """
 
 import os
