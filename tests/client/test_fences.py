@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from tests.client.servers import place as place
 from tests.kit.launcher import WITHIN_S
@@ -41,6 +42,8 @@ REFUSALS_S = 11
 CHECKED_WRITES = {
     "create": lambda client: client.create("/new"),
     "create a container": lambda client: client.create("/new", container=True),
+    "create2": lambda client: client.create2("/new"),
+    "create2 of a container": lambda client: client.create2("/new", container=True),
     "create with parents": lambda client: client.create("/new/below", parents=True),
     "ensure": lambda client: client.ensure("/new"),
     "set": lambda client: client.set("/data", b"1"),
@@ -52,7 +55,6 @@ CHECKED_WRITES = {
     "Barrier.open": lambda client: recipes.Barrier(client, "/data").open(),
 }
 WRITES = CHECKED_WRITES | {
-    "create2": lambda client: client.create2("/new"),
     "set_acl": lambda client: client.set_acl("/data", [Acl(Perm.READ, "world", "anyone")]),
     "set at the size limit": lambda client: client.set("/data", bytes(REQUEST_BYTES_MAX - 40)),
 }
@@ -255,6 +257,7 @@ COMPARED_WRITES = [
     lambda client: client.create("/bad\0"),
     lambda client: client.create("/no-acl", acl=[]),
     lambda client: client.create2("/two", b"22")[1],
+    lambda client: client.create2("/two"),
     lambda client: client.set("/a", bytes(REQUEST_BYTES_MAX - 80)),
     lambda client: client.set("/a", bytes(REQUEST_BYTES_MAX)),
     lambda client: client.set("/a", None),
@@ -277,6 +280,37 @@ def describe(result):
     if isinstance(result, list):
         return list(map(describe, result))
     return (result.version, result.aversion, result.data_length) if isinstance(result, Stat) else result
+
+
+@pytest.mark.realtime
+@pytest.mark.slow
+def test_create2_under_a_lock_returns_the_stat_of_the_new_znode(place):
+    kinds = [{}, {"ephemeral": True}, {"sequence": True}, {"ephemeral": True, "sequence": True}, {"container": True}]
+    with blocking.Client(place.hosts) as client, blocking.Lock(client, "/lock"):
+        for kind in kinds:
+            path, stat = client.create2(f"/{uuid4().hex}", b"data", **kind)
+            assert stat == client.exists(path)
+            client.delete(path)
+
+
+@pytest.mark.parametrize("meanwhile", ["set", "delete"])
+async def test_create2_completes_a_reply_without_a_stat(meanwhile, monkeypatch, autojump_clock):
+    """The server answers as ZooKeeper 3.8 does, and another client changes the znode before the holder can read it."""
+
+    async def interfere():
+        while (stat := await other.exists("/new")) is None:
+            await trio.sleep(0.01)
+        stats.append(stat)
+        await (other.set("/new", b"longer") if meanwhile == "set" else other.delete("/new"))
+
+    monkeypatch.setattr("trioquorum.server.pipeline.service._CREATE2_HEADER", b"absent from the request")
+    stats = []
+    async with two_clients() as (holder, other, network), trio.open_nursery() as nursery, recipes.Lock(holder, "/lock"):
+        network.delay("holder", "peer1", 0.1)
+        nursery.start_soon(interfere)
+        path, stat = await holder.create2("/new", b"data", ephemeral=True)
+    expected = stats[0] if meanwhile == "set" else replace(stats[0], ctime=0, mtime=0)
+    assert (path, stat) == ("/new", expected)
 
 
 @pytest.mark.realtime
