@@ -107,6 +107,8 @@ def assert_denied(done):
         "restore closed/backup new",
         "restore backup closed/new --dry-run",
         "import closed/data --dry-run",
+        "import closed/data --overwrite",
+        "diff ./closed/backup ./backup",
         "import data --to closed/new",
         "log verify closed/data",
         "log dump closed/data",
