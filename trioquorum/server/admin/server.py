@@ -141,7 +141,7 @@ class Admin:
             self.state,
             limits,
             self.past,
-            lambda search: list_clients(self.state.clients, head.ip, search),
+            lambda search: list_clients(self.state.clients, head.ip, search, has_certificate=bool(head.subject)),
         )
         await page.run()
 
