@@ -46,7 +46,9 @@ def require_pem_encoding(file: str | Path, data: bytes) -> None:
         raise ConfigError(f"{file}: cannot be used: it has UTF-16 text; save all of it as ASCII or UTF-8")
     if b"-----BEGIN " in data:
         if b"\0" in data:
-            raise ConfigError(f"{file}: cannot be used: it has binary data, such as DER or a key store, beside PEM; use only PEM")
+            raise ConfigError(
+                f"{file}: cannot be used: it has binary data, such as DER or a key store, beside PEM; use only PEM"
+            )
     elif data.startswith(b"\x30") and b"\0" in data and not _PKCS12_START.match(data):
         raise ConfigError(
             f"{file}: cannot be used: it is DER, not PEM; convert it with `openssl x509 -inform DER`, or with "
