@@ -3,16 +3,21 @@
 import os
 import signal
 import threading
-from itertools import count
+from bisect import bisect
+from itertools import count, product
+from random import Random
 
 import pytest
 import trio
 
 from tests.client.traffic import open_clients
+from tests.kit.samples import sample
 from trioquorum.client import blocking
 from trioquorum.client.recipes import TreeCache
-from trioquorum.testing import ZooKeeper
+from trioquorum.limits import Limits
+from trioquorum.testing import ZooKeeper, open_ensemble
 from trioquorum.testing.seeded import run
+from trioquorum_transports.memory import MemoryNetwork
 
 PATHS = ["/t/a", "/t/b", "/t/b/c", "/t/b/c/d", "/t/b/c/d/e", "/t/b/c/d/e/f"]
 
@@ -56,6 +61,92 @@ def test_callback_sees_whole_transactions(situation):
     run(0, main)
 
 
+async def write_busy_pair(client):
+    for number in count(1):
+        await write_all(client, ["/t/busy/1", "/t/busy/2"], number)
+        await trio.sleep(0.0003)
+
+
+async def write_each_in_turn(client):
+    await write_constantly(client, [f"/t/busy/{number}" for number in range(1, 9)])
+
+
+async def take_short_locks(client):
+    while True:
+        path = await client.create("/t/busy/lock-", sequence=True)
+        await trio.sleep(0.0004)
+        await client.delete(path)
+
+
+async def write_one(client):
+    await write_constantly(client, ["/t/busy/1"])
+
+
+NOISES = [write_one, write_busy_pair, write_each_in_turn, take_short_locks]
+SHARED = {
+    "a quiet znode": lambda batch: batch,
+    "a busy znode": lambda batch: batch.set("/t/busy/1", b"0").set("/t/busy/2", b"0"),
+}
+
+
+@pytest.mark.slow
+def test_cache_advances_if_the_servers_refuse_its_multi_read():
+    async def main():
+        async with open_ensemble(network := MemoryNetwork(), peers=1, limits=Limits(multi_read_ops_max=1)) as ensemble:
+            network.delay("observed", "peer1", 0.001)
+            async with ensemble.client(node="observed") as client, ensemble.client() as other:
+                await write_all(other, ["/t", *PATHS], 0)
+                async with trio.open_nursery() as tasks:
+                    tasks.start_soon(write_constantly, other, PATHS)
+                    with trio.fail_after(0.5):
+                        async with TreeCache(client, "/t") as cache:
+                            while min(map(int, find_values(cache.nodes))) < 400:
+                                await cache.changed()
+                    tasks.cancel_scope.cancel()
+                assert cache.nodes.keys() == {"/t", *PATHS}
+
+    run(0, main)
+
+
+def check_transaction(nodes):
+    """Check that the copy has all or nothing of each transaction of ``test_transactions_stay_whole_beside_writers``."""
+    number = nodes["/t/counter"].stat.version
+    assert [path for path in nodes if path.startswith("/t/only/")] == [f"/t/only/{number}"]
+    assert nodes["/t/only"].stat.pzxid == nodes["/t/counter"].stat.mzxid >= nodes["/t/a"].stat.mzxid
+    assert nodes["/t/a"].stat.version == number // 3
+    return number
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("noise", "shared", "seed"), sample(list(product(NOISES, SHARED, range(5))), long=12))
+def test_transactions_stay_whole_beside_writers(noise, shared, seed):
+    async def main():
+        copies, zxids, rng = [], [], Random(seed)
+        async with open_clients() as (client, _, other), trio.open_nursery() as tasks:
+            await write_all(other, ["/t", "/t/a", "/t/busy", *(f"/t/busy/{number}" for number in range(1, 9))], 0)
+            await write_all(other, ["/t/counter", "/t/only", "/t/only/0"], 0)
+            tasks.start_soon(noise, other)
+            async with TreeCache(client, "/t", on_change=lambda *_: copies.append(dict(cache.nodes))) as cache:
+                for number in range(1, 31):
+                    batch = SHARED[shared](other.transaction()).set("/t/counter", b"")
+                    batch.delete(f"/t/only/{number - 1}").create(f"/t/only/{number}")
+                    results = await (batch if number % 3 else batch.set("/t/a", b"")).commit()
+                    zxids.append(results[0].mzxid)
+                    await trio.sleep(rng.uniform(0.008, 0.016))
+                with trio.fail_after(0.2):
+                    while cache.nodes["/t/counter"].stat.version < 30:
+                        await cache.changed()
+            tasks.cancel_scope.cancel()
+        assert len({check_transaction(each) for each in copies}) >= 5
+        for nodes in copies:
+            first, second = nodes["/t/busy/1"].stat, nodes["/t/busy/2"].stat
+            assert noise is not write_busy_pair or first.mzxid == second.mzxid
+            if shared == "a busy znode":
+                assert {bisect(zxids, it.mzxid) for it in (first, second)} == {nodes["/t/counter"].stat.version}
+
+    run(seed, main)
+
+
 @pytest.mark.slow
 def test_cache_starts_and_advances_under_a_constant_writer():
     async def main():
@@ -67,7 +158,8 @@ def test_cache_starts_and_advances_under_a_constant_writer():
                     assert cache.nodes.keys() == {"/t", *PATHS}
                     while min(map(int, find_values(cache.nodes))) < 200:
                         await cache.changed()
-                    assert not cache.fresh
+                        numbers = sorted(map(int, find_values(cache.nodes)))
+                        assert numbers[-1] - numbers[0] == len(PATHS) - 1  # The copy is one state of the tree.
             tasks.cancel_scope.cancel()
 
     run(0, main)

@@ -9,10 +9,14 @@ import trio
 
 from tests.client.ensembles import inject_faults, simulated_with_clients
 from tests.client.servers import backend, place, use
+from tests.client.traffic import Traffic
 from trioquorum.client import Client
 from trioquorum.client.recipes import ChildrenCache, TreeCache
 from trioquorum.errors import Code, RequestFailed
+from trioquorum.testing import open_ensemble
 from trioquorum.testing.zookeeper import fetch_tree
+from trioquorum.wire.records import Op
+from trioquorum_transports.memory import MemoryNetwork
 
 __all__ = ["backend", "place"]
 
@@ -83,6 +87,26 @@ def test_cache_survives_session_expiry(backend, place):
                 await tree.changed()
 
     use(backend, place, scene)
+
+
+@pytest.mark.parametrize("outage_s", [1, 30], ids=["reconnect", "expiry"])
+async def test_cache_reads_its_tree_once_after_an_outage(outage_s, autojump_clock):
+    async with open_ensemble(network := MemoryNetwork(), peers=1) as ensemble:
+        traffic = Traffic(network, "peer1")
+        async with ensemble.client(node="observed", observer=traffic, renew=True) as client:
+            for path in PATHS:
+                await client.create(path, parents=True)
+            async with TreeCache(client, "/t") as tree:
+                session = client.session
+                network.cut("observed", "peer1")
+                traffic.disconnect()
+                await trio.sleep(outage_s)
+                traffic.ops.clear()
+                network.heal_all()
+                await trio.sleep(30)
+                assert (tree.fresh, client.session != session) == (True, outage_s == 30)
+                assert traffic.ops.count(Op.GET_CHILDREN) == len(tree.nodes)
+                assert traffic.ops.count(Op.GET_DATA) <= len(tree.nodes) + 1
 
 
 @pytest.mark.realtime
