@@ -1,7 +1,8 @@
 """The shards workload: the members of a partition change their lists, and join, leave and get cut off.
 
 The members that are present when the run ends stay until every item that one of them lists has an owner. They then
-change their lists once more. Without faults, joins and departures, that must interrupt only the changed items.
+change their lists once more. That must interrupt only the changed items, unless a member loses a lock or its session
+meanwhile, as it can when the leader's epoch is full.
 """
 
 from functools import partial
@@ -10,7 +11,7 @@ from typing import ClassVar, Final
 import trio
 
 from trioquorum.client import Client
-from trioquorum.client.recipes import Partition
+from trioquorum.client.recipes import Partition, current_lock
 from trioquorum.client.tasks import task_group
 from trioquorum.invariants import invariant
 from trioquorum.simulator.committed_history import CommittedHistory
@@ -48,6 +49,7 @@ class Shards(Workload):
         self._ended: set[str] = set()
         self._interrupted: list[str] = []
         self._changed_at = 0.0
+        self._losses = 0
         self._settled = trio.Event()
 
     async def run(self) -> None:
@@ -63,11 +65,12 @@ class Shards(Workload):
 
     async def _change_settled_lists(self) -> None:
         self._ended.clear()
-        changed = set(self.rng.sample(ITEMS, 2))
+        changed, losses = set(self.rng.sample(ITEMS, 2)), self._losses
         for name in list(self._lists):
             self._set_items(name, sorted(changed.symmetric_difference(self._lists[name])))
         await self._settle()
-        self._interrupted = sorted(self._ended - changed)
+        if self._losses == losses:
+            self._interrupted = sorted(self._ended - changed)
 
     async def _settle(self) -> None:
         self._changed_at = trio.current_time()
@@ -107,6 +110,7 @@ class Shards(Workload):
                 self.rng.choice((partition.stop, tasks.cancel_scope.cancel))()
         finally:
             del self._lists[name]
+            self._losses += 1
 
     async def _stay(self, name: str) -> None:
         if self.rng.random() < CUT_OFF_SHARE:
@@ -121,7 +125,7 @@ class Shards(Workload):
             await self._settled.wait()
 
     async def _own(self, name: str, item: str) -> None:
-        owners = self._owners[item]
+        owners, handle = self._owners[item], current_lock()
         owners.append(name)
         if len(owners) > 1:
             self._overlaps.append((item, list(owners)))
@@ -133,6 +137,7 @@ class Shards(Workload):
         finally:
             owners.remove(name)
             self._ended.add(item)
+            self._losses += handle.lost
             self._changed_at = trio.current_time()
 
     def check(self, truth: CommittedHistory) -> None:
