@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.conftest import RunningEnsemble, Watched
 from tests.browser.kit import choose, expect_write, log_in
 from tests.kit.launcher import WITHIN_S
+from trioquorum.client.blocking import Client
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]
 
@@ -100,7 +101,7 @@ def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Wa
     page = tree.page
     page.click("#znode-history")
     expect(page.locator(".past .burst")).to_contain_text(re.compile(r"deleted 13 znodes between .* UTC and .* UTC"))
-    assert shlex.split(page.locator(".past .command").inner_text())[:4] == ["trioquorum", "undo", "/it's", "--at"]
+    assert shlex.split(page.locator(".past .command").inner_text())[:4] == ["trioquorum", "undo", "/it's", "--deleted"]
     page.screenshot(path=tmp_path / "history.png")
     page.get_by_role("button", name="Put this value back").click()
     page.get_by_role("button", name="Create it again").click()
@@ -140,10 +141,10 @@ def test_deleted_subtree_is_restored_as_it_was_before_its_first_deletion(tree: W
     expect(page.locator(".moment")).to_have_text("/shop just before it was deleted")
     page.click("#znode-history")
     page.get_by_role("button", name="Restore the subtree").click()
-    expect(page.locator("dialog li")).to_have_text(["create /shop", "create /shop/a", "create /shop/a/b"])
+    expect(page.locator("dialog li")).to_have_text([re.compile("3 znodes in /shop, deleted by ")])
     assert client.exists("/shop") is None
     page.get_by_role("button", name="Restore 3 znodes").click()
-    expect_write(page, "Saved: an earlier state of /shop")
+    expect_write(page, "Saved: the deleted znodes of /shop")
     client.sync("/")
     assert client.get("/shop/a/b")[0] == b"/shop/a/b"
 
@@ -221,7 +222,7 @@ def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
             const change = (kind, zxid) => ({ path: "/a", zxid, time_ms: 0, change: kind });
             const found = [change("deleted", "0x2"), change("created", "0x1")];
             const answer = async (number, changes) => {
-                answers[number]({ found: [...changes], rest: { notes: [] } });
+                answers[number]({ found: [...changes], rest: { notes: [], before_deletion: "0x1" } });
                 await new Promise((done) => setTimeout(done));
             };
             for (const { root } of [view, tree]) {
@@ -244,3 +245,40 @@ def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
         }"""
     )
     assert shown == [2, 2]  # The slider has a third position, just before the deletion.
+
+
+def test_deletion_in_two_stages_is_restored_without_reverting_a_write(tree: Watched, client: Any, running) -> None:
+    paths = [client.create(f"/stages/items/{number}", makepath=True) for number in range(30)]
+    client.create("/stages/color", b"blue")
+    choose(tree, "/stages")
+    with Client(running.hosts) as interrupted:
+        batch = interrupted.transaction()
+        for path in paths[:20]:
+            batch.delete(path)
+        batch.commit()
+    client.set("/stages/color", b"red")
+    client.delete("/stages", recursive=True)
+    page = tree.page
+    page.click("#znode-history")
+    expect(page.locator(".past .burst").first).to_contain_text("Another session continued this deletion.")
+    page.get_by_role("button", name="Restore the subtree").click()
+    expect(page.locator("dialog li")).to_contain_text(
+        ["20 znodes in /stages/items, deleted by", "13 znodes in /stages,"]
+    )
+    page.get_by_role("button", name="Restore 33 znodes").click()
+    expect_write(page, "Saved: the deleted znodes of /stages")
+    client.sync("/")
+    assert (len(client.get_children("/stages/items")), client.get("/stages/color")[0]) == (30, b"red")
+
+
+def test_new_child_gets_the_acl_of_its_parent(tree: Watched, client: Any) -> None:
+    client.add_auth("digest", "ann:secret")
+    client.create("/vault", acl=ANN_ONLY)
+    page = tree.page
+    log_in(page, "ann:secret")
+    choose(tree, "/vault")
+    page.fill(".child-name", "password")
+    page.click(".creation button")
+    expect_write(page, "Saved: the new znode /vault/password")
+    client.sync("/")
+    assert client.get_acls("/vault/password")[0] == ANN_ONLY

@@ -228,11 +228,15 @@ class Session:
 
     # The commands
 
-    def undo(self, path, past, *, partial=False, knows_present=True, acls=None):
-        """Run ``undo`` to the tree ``past``. The history is read from files, so it hides nothing."""
+    def undo(self, path, past, *, partial=False, knows_present=True, acls=None, last=None):
+        """Run ``undo`` to the tree ``past``. The history is read from files, so it hides nothing.
 
-        async def verified_tree(_client, top, at):
+        ``last`` has the last state of each deleted znode that the history knows. By default, none had changed.
+        """
+
+        async def verified_tree(_client, top, at, view="tree"):
             tree = past if at == "0x1" else self.tree if knows_present else {}
+            tree = last if view == "last_acls" and last is not None else tree
             trailer = {"notes": [], "hidden": 0, "at": {"zxid": at, "time_ms": None}}
             return [_describe(tree, each, inside) for each, inside in self._select(tree, top)], trailer
 

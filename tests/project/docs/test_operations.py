@@ -115,9 +115,15 @@ def back_up_and_restore(reader):
 
 
 def undo(reader):
-    for part in ("trioquorum delete", "trioquorum history", "trioquorum get", "trioquorum undo"):
+    for part in (
+        "trioquorum delete",
+        "trioquorum history",
+    ):
         reader.replay(part)
-    assert reader.read_znode(reader.servers[0], "/shop/limit") == "5"
+    reader.run("trioquorum undo /shop --deleted", reader.servers[0])
+    assert [reader.read_znode(reader.servers[0], f"/shop/{name}") for name in ("limit", "color")] == ["5", "red"]
+    reader.replay("trioquorum undo /shop --at")
+    assert reader.read_znode(reader.servers[0], "/shop/color") == "blue"
 
 
 def hand_over(reader):

@@ -1,4 +1,7 @@
-"""Finds bursts in a stream of changes: one session doing the same thing to many znodes, as a recursive delete does."""
+"""Finds bursts in a stream of changes: one session doing the same thing to many znodes, as an import does.
+
+Deletions may span sessions, so ``deletions.py`` groups them.
+"""
 
 from typing import Final
 
@@ -37,17 +40,15 @@ class BurstFinder:
 
     def add(self, change: Change) -> None:
         """Account for one change. Ephemerals and changes without a session are ignored: they cannot be undone."""
-        version = change.after or change.before
-        owner = 0 if version is None else version.owner
-        ephemeral = owner not in (0, CONTAINER_OWNER) and not is_ttl(owner)
-        if not change.session or change.request == "close_session" or ephemeral:
+        if not change.session or is_ephemeral(change):
             return
         key = (change.session, change.what)
         burst = self._open.get(key)
         if burst is not None and change.time_ms - burst.last.time_ms > PAUSE_MS:
             self._close(key)
-        self._open.setdefault(key, Burst(change, change, change.path)).add(change)
-        for what in ("created", "changed", "acl", "deleted"):
+        if change.what != "deleted":
+            self._open.setdefault(key, Burst(change, change, change.path)).add(change)
+        for what in ("created", "changed", "acl"):
             # A session that has moved on to another kind of change has finished this burst.
             if what != change.what and (other := self._open.get((change.session, what))) is not None:
                 other.interruptions += 1
@@ -68,6 +69,13 @@ class BurstFinder:
         burst = self._open.pop(key)
         if len(burst.sample) >= ZNODES_MIN:
             self._closed = sorted([*self._closed, burst], key=lambda each: each.last.zxid)[-BURSTS_MAX:]
+
+
+def is_ephemeral(change: Change) -> bool:
+    """Return whether ``change`` concerns an ephemeral znode."""
+    version = change.after or change.before
+    owner = 0 if version is None else version.owner
+    return change.request == "close_session" or (owner not in (0, CONTAINER_OWNER) and not is_ttl(owner))
 
 
 class Burst(msgspec.Struct):
