@@ -1,5 +1,6 @@
 """Decodes recorded calls into their operations, and matches them with committed transactions."""
 
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -86,6 +87,18 @@ def mark_locally_answered(history: ClientHistory, truth: CommittedHistory) -> No
         call.apart = (
             own or call.error is Code.THROTTLEDOP or (call.op in WRITE_CODES and call.zxid == 0 and call.failed)
         )
+
+
+def count_interrupted_writes(history: ClientHistory) -> Counter[str]:
+    """Count the writes that were held after a broken connection, by how they ended."""
+    writes = (call for call in history.all_calls() if call.op in WRITE_CODES)
+    return Counter(_describe_end(it) for it in writes if it.interrupted or it.earlier_xids)
+
+
+def _describe_end(call: Call) -> str:
+    if call.unknown:
+        return f"failed ({call.failure.name.lower().replace('_', ' ') if call.failure else 'no reply'})"
+    return "recovered" if call.interrupted else "resent"
 
 
 class Committed:

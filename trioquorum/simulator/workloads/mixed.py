@@ -76,7 +76,7 @@ class Mixed(Workload):
         async def step(client: Client) -> None:
             await trio.lowlevel.checkpoint()
             if not self.rng.randrange(12):
-                self._resume_elsewhere(name)
+                self._resume_elsewhere(name, client)
                 return
             async with trio.open_nursery() as nursery:
                 for _ in range(self.rng.randint(1, BURST_MAX)):
@@ -85,9 +85,9 @@ class Mixed(Workload):
 
         await self.work(name, step)
 
-    def _resume_elsewhere(self, name: str) -> None:
+    def _resume_elsewhere(self, name: str, client: Client) -> None:
         """Simulate another process resuming the session."""
-        self.context.history.latest(name).resumes_elsewhere = True
+        self.context.history.latest(name).resume_elsewhere(client.shared_session.core)
         self.context.disconnect(name)
 
     async def _random_request(self, client: Client) -> None:
