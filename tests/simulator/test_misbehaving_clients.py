@@ -9,6 +9,8 @@ from trio.testing import MockClock
 from tests.simulator.kit import LOST, assert_all_equal
 from trioquorum.errors import RequestFailed
 from trioquorum.simulator import misbehaving_clients
+from trioquorum.simulator.checkers.requests import count_interrupted_writes
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.testing import open_ensemble
 from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, new_network
 from trioquorum.transport import Address
@@ -78,10 +80,10 @@ async def test_slow_reader_does_not_delay_others(autojump_clock: MockClock) -> N
 async def test_clients_survive_mid_frame_disconnects(autojump_clock: MockClock) -> None:
     network = new_network()
     rng = random.Random(1)
-    lost = 0
+    history = ClientHistory()
     async with open_ensemble(network) as ensemble:
         await ensemble.wait_serving()
-        async with ensemble.client() as client:
+        async with ensemble.client(observer=history.session("client")) as client:
             for peer in ensemble.peers.values():
                 network.break_at("client", peer.node, 0.1, random=rng, stream_ports=[CLIENT_PORT])
             acked = set()
@@ -91,11 +93,10 @@ async def test_clients_survive_mid_frame_disconnects(autojump_clock: MockClock) 
                 except RequestFailed as failure:
                     if failure.code not in LOST:
                         raise
-                    lost += 1
                 else:
                     acked.add(f"/a{number}")
             for peer in ensemble.peers.values():
                 network.break_at("client", peer.node, 0.0, random=rng)
             tree = await assert_all_equal(ensemble)
-    assert lost > 10
+    assert count_interrupted_writes(history).total() > 10
     assert acked <= set(tree.nodes)

@@ -11,6 +11,8 @@ from trio.testing import MockClock
 
 from tests.kit.samples import sample
 from tests.simulator.kit import Writers, assert_all_equal
+from trioquorum.simulator.checkers.requests import count_interrupted_writes
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.testing import MemoryEnsemble, open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -43,13 +45,13 @@ async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_
         for b in nodes:
             if a < b:
                 network.delay(a, b, 0.001, jitter_s=0.002, random=rng)
-    writers = Writers("/w")
+    writers, history = Writers("/w"), ClientHistory()
     async with open_ensemble(network, peers=5, flush_latency_s=0.003, seed=seed) as ensemble:
         await ensemble.wait_serving()
         async with (
-            ensemble.client(1, 2, 3, 4, 5) as first,
-            ensemble.client(3, 4, 5, 1, 2) as second,
-            ensemble.client(5, 4, 3, 2, 1) as third,
+            ensemble.client(1, 2, 3, 4, 5, observer=history.session("first")) as first,
+            ensemble.client(3, 4, 5, 1, 2, observer=history.session("second")) as second,
+            ensemble.client(5, 4, 3, 2, 1, observer=history.session("third")) as third,
         ):
             await first.create("/w")
             async with trio.open_nursery() as nursery:
@@ -62,5 +64,5 @@ async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_
                 writers.halted = True
             tree = await assert_all_equal(ensemble)
             writers.check(tree)
-            assert writers.lost >= TASKS
+            assert count_interrupted_writes(history).total() >= TASKS
             assert set(tree.sessions) == {first.session, second.session, third.session}

@@ -32,6 +32,12 @@ STEP_HOPS: Final = 3
 RECONNECT_S: Final = 0.5
 """Time allowed for a reconnect and a read, in addition to two such steps."""
 
+RECOVERING_SHARE: Final = 0.3
+"""Fraction of the abandoning clients that recover their write (client-protocol §22).
+
+The others behave like clients of other libraries, because a retraction can hide a fault in the servers' own rules.
+"""
+
 LATE_BYTES: Final = "abandoned connections whose bytes arrived late"
 """Counts the writes that were delivered to a server after their client had read on a newer connection."""
 
@@ -67,7 +73,9 @@ class Activity(Enum):
 async def abandon(nemesis: Nemesis, fault: Fault) -> None:
     """Let a client leave its server unnoticed, change the leader, and only then deliver the client's last write."""
     move = chosen(list(Move), fault.size)
-    await _run_scenario(nemesis, fault, move.name, partial(_abandon, move=move, crashes=fault.b < 0.7))
+    recovers = fault.a * 7 % 1 >= 1 - RECOVERING_SHARE
+    steps = partial(_abandon, move=move, crashes=fault.b < 0.7, recovers=recovers)
+    await _run_scenario(nemesis, fault, move.name, steps)
 
 
 async def interrupt(nemesis: Nemesis, fault: Fault) -> None:
@@ -77,7 +85,8 @@ async def interrupt(nemesis: Nemesis, fault: Fault) -> None:
     await _run_scenario(nemesis, fault, f"{activity.name}, {progress.name}", steps)
 
 
-async def _abandon(scenario: "_Scenario", client: Client, *, move: Move, crashes: bool) -> None:
+async def _abandon(scenario: "_Scenario", client: Client, *, move: Move, crashes: bool, recovers: bool) -> None:
+    client.shared_session.core.recovers = recovers
     stream, server, leader = scenario.stream, scenario.server, scenario.leader
     stream.holds_output = move is not Move.UNCOMMITTED
     if move is Move.UNCOMMITTED:
