@@ -280,7 +280,8 @@ async def test_leader_loses_quorum_with_requests_in_flight(autojump_clock: MockC
     async with open_ensemble(MemoryNetwork()) as ensemble:
         leader = await ensemble.wait_serving()
         rest = others(ensemble, leader)
-        async with ensemble.client(leader, session_timeout_ms=40_000, request_timeout_ms=60_000) as client:
+        # The calls are held until the request timeout, which must end after the leadership and before the session.
+        async with ensemble.client(leader, session_timeout_ms=40_000, request_timeout_ms=20_000) as client:
             outcomes: list[bool] = []
 
             async def write(number: int) -> None:
