@@ -17,8 +17,10 @@ from trioquorum.errors import Code, ConnectFailed, RequestFailed, TransactionFai
 from trioquorum.events import Elected, Established, Event, LearnerLeft, LearnerSyncing, StateChanged, SyncReceived
 from trioquorum.limits import Limits
 from trioquorum.server.storage.log_format import HEADER, parse_records
+from trioquorum.simulator.checkers.requests import count_interrupted_writes
 from trioquorum.simulator.checkers.trees import contents
 from trioquorum.simulator.convergence import recover_tree
+from trioquorum.simulator.history import ClientHistory
 from trioquorum.testing import MemoryEnsemble, ServerFailed, ZooKeeper, open_ensemble
 from trioquorum.testing.peer import MemoryPeer
 from trioquorum.wire.records import EventType, Op
@@ -273,10 +275,10 @@ async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_cloc
 @pytest.mark.slow
 @pytest.mark.parametrize("torn_bytes", [0, 1, 100, 10_000])
 async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, autojump_clock: MockClock) -> None:
-    writers = Writers("/w")
+    writers, history = Writers("/w"), ClientHistory()
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.002) as ensemble:
         await ensemble.wait_serving()
-        async with ensemble.client() as client, trio.open_nursery() as nursery:
+        async with ensemble.client(observer=history.session("client")) as client, trio.open_nursery() as nursery:
             await client.create("/w")
             for task in range(50):
                 nursery.start_soon(writers.write, client, str(task))
@@ -290,7 +292,7 @@ async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, aut
             writers.halted = True
         writers.check(await assert_all_equal(ensemble))
         assert len(writers.acked) >= 300
-        assert writers.lost > 0
+        assert count_interrupted_writes(history).total() > 0
 
 
 @pytest.mark.slow
