@@ -36,10 +36,10 @@ class SnapshotReason(Enum):
     """Why a learner is sent a snapshot. The values are logged, and §9 lists them."""
 
     FORCED = "force_snapshot_sync is set"
-    NO_DATA = "the learner has no usable data"
+    NO_DATA = "the learner has no history to continue from"
     UNKNOWN_ZXID = "the learner's last zxid is not in the log"
     LOG_TOO_LARGE = "the log exceeds snapshot_size_factor"
-    LOG_UNAVAILABLE = "the required log is missing or unreadable"
+    LOG_UNAVAILABLE = "the available log does not reach back to the learner's last zxid"
     GAP = "there is a gap before the transactions in memory"
     FRAME_LIMIT = "a transaction exceeds the learner's frame limit"
 

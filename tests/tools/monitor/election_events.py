@@ -91,7 +91,26 @@ def with_reports(*reports: tuple[int, Event], second_ms: int = 11_000) -> list[P
     return sorted(events, key=lambda it: it.wall_ms)
 
 
+REPEATED_WINS = at(
+    (0, 1, looks("the peer starts")),
+    (1, 2, looks("the peer starts")),
+    *(
+        step
+        for number in (1, 2, 3, 4)
+        for step in (
+            (20_000 * number, 2, looks("no quorum connected")),
+            (20_000 * number + 1, 1, VoteChanged(round=number, leader=2, zxid=0, peer_epoch=0, because="better vote")),
+            (20_000 * number + 2, 1, Elected(leader=2, round=number, voters=(1, 2), duration_ms=2)),
+            (20_000 * number + 3, 2, Elected(leader=2, round=number, voters=(1, 2), duration_ms=3)),
+        )
+    ),
+    (81_000, 2, serves("leader")),
+    (81_001, 1, serves("follower")),
+)
+"""A new ensemble elects peer 2 again and again, while it waits for its third server."""
+
 SCENARIOS = {
+    "repeated wins": REPEATED_WINS,
     "election": STORY,
     "late observer": STORY
     + at(

@@ -6,7 +6,14 @@ from pathlib import Path
 import pytest
 
 from tests.tools.monitor.election_events import SCENARIOS
-from trioquorum.tools.monitor.explaining import explain, group_elections, select_recent, summary
+from trioquorum.events import SyncReceived
+from trioquorum.tools.monitor.explaining import (
+    describe_election_event,
+    explain,
+    group_elections,
+    select_recent,
+    summary,
+)
 
 
 def elections_of(scenario):
@@ -168,3 +175,13 @@ def test_kept_connections_are_reported_with_their_own_election(scenario, reports
 
 def test_unrelated_events_yield_no_election():
     assert elections_of("no election") == []
+
+
+def test_summary_names_the_round_that_produced_the_leader():
+    (election,) = group_elections(SCENARIOS["repeated wins"])
+    assert "peer 2 was elected in round 4" in next(explain(election))
+
+
+def test_snapshot_is_not_described_as_no_transactions():
+    text = describe_election_event(SyncReceived(mode="SNAP", zxid=5, proposals=0))
+    assert text.endswith("SNAP to 0x5, the whole tree")

@@ -1,4 +1,5 @@
 // Groups events into elections, and those into rounds and steps, with each peer's vote at the time. Pure.
+import { arePartitioned } from "./quorum.js";
 import { advantage, countConnections, lasted, peersText, sentence } from "./words.js";
 
 const TOGETHER_MS = 2000; // a peer that is LOOKING this soon after the others served is in the same election, unless it served too
@@ -46,6 +47,7 @@ const VOTES = new Set(["round_started", "vote_changed"]);
  * @property {Frame[]} frames by time
  * @property {boolean} over all participants serve again, or are down
  * @property {number[]} peers those that were LOOKING
+ * @property {number[]} cutOff those that a partition separated from the elected peer
  * @property {?number} leader the elected peer, null: none yet
  * @property {?number} round
  * @property {number[]} voters the quorum, as the leader (or another peer that reported it) counted it
@@ -166,6 +168,7 @@ function described(frames, over) {
     frames: kept,
     over,
     peers: [...new Set(of("round_started").map(({ peer }) => peer))].sort((a, b) => a - b),
+    cutOff: won ? cutOffFrom(won.leader, of("page_partition").findLast(({ wall_ms }) => wall_ms <= decision.wall_ms)) : [],
     leader: won?.leader ?? null,
     heir: won ? null : (serving?.fact.leader ?? null),
     round: won?.round ?? null,
@@ -179,15 +182,22 @@ function described(frames, over) {
   };
 }
 
+/** The peers that the frame of a partition, if there is one, separates from `leader`. */
+function cutOffFrom(leader, partition) {
+  const groups = partition?.fact.groups ?? [];
+  return groups.flat().filter((id) => arePartitioned(groups, id, leader)).sort((a, b) => a - b);
+}
+
 /** The frame with the final result, from the winner or else a voter. A handover or an undecided vote has none. */
 function decisionOf(elected, established, votes) {
   // A peer that was cut off can still join a deposed leader afterwards, so a winner that began to serve takes precedence.
   const hasServed = ({ peer, fact }) => peer === fact.leader && established.some((each) => each.peer === peer && each.fact.leader === peer);
   const leader = (elected.findLast(hasServed) ?? elected.at(-1))?.fact.leader;
-  const own = elected.find(({ peer, fact }) => peer === leader && fact.leader === leader);
+  // It may have won earlier rounds without becoming the leader.
+  const own = elected.findLast(({ peer, fact }) => peer === leader && fact.leader === leader);
   // A leader that began to serve without a vote took over, even if another peer had to look for it.
   const tookOver = established.some(({ peer }) => peer === leader);
-  const byVoter = elected.find((frame) => frame.fact.leader === leader && tookPart(frame, votes));
+  const [byVoter] = elected.filter((frame) => frame.fact.leader === leader && tookPart(frame, votes)).sort((a, b) => b.fact.round - a.fact.round);
   return own ?? (tookOver ? undefined : (byVoter ?? elected.at(-1)));
 }
 
@@ -232,8 +242,9 @@ const capital = (text) => text[0].toUpperCase() + text.slice(1);
 
 /** An election in one sentence. */
 export function summaryOf(election) {
-  const { peers, leader, heir, round, voters, elected_ms, because, awaited, epoch, took_ms } = election;
-  const end = election.over ? "." : "; not all of them serve yet.";
+  const { peers, cutOff, leader, heir, round, voters, elected_ms, because, awaited, epoch, took_ms } = election;
+  const absent = cutOff.length ? `; ${peersText(cutOff)} ${cutOff.length > 1 ? "were" : "was"} cut off` : "";
+  const end = `${election.over ? "" : "; not all of them serve yet"}${absent}.`;
   if (heir !== null) return `Peer ${heir} took the leadership over; epoch ${epoch} began after ${lasted(took_ms)}${end}`;
   const looked = `${capital(peers.length ? peersText(peers) : "peers")} looked for a leader`;
   if (leader === null) return `${looked}; no quorum has agreed yet.`;
