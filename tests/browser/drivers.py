@@ -47,10 +47,16 @@ class Driver:
         element = f"document.querySelector({json.dumps(selector)})"
         self.wait_for(f"{element} && !{element}.disabled && ({element}.click(), true)")
 
+    def fill(self, selector: str, text: str) -> None:
+        """Wait until the field exists, then set its value and dispatch the event that typing would."""
+        field = f"document.querySelector({json.dumps(selector)})"
+        typed = f"{field}.value = {json.dumps(text)}, {field}.dispatchEvent(new Event('input', {{ bubbles: true }}))"
+        self.wait_for(f"{field} && ({typed}, true)")
+
 
 @contextmanager
 def drive_chromium(browser: Browser) -> Iterator[Driver]:
-    with browser.new_page() as page:
+    with browser.new_page(ignore_https_errors=True) as page:
 
         def load(url: str, width: int) -> None:
             page.set_viewport_size({"width": width, "height": HEIGHT})

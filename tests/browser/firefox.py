@@ -31,7 +31,7 @@ class Firefox:
 
     async def begin(self) -> None:
         """Start a WebDriver session and attach to the first tab."""
-        await self.ask("session.new", capabilities={})
+        await self.ask("session.new", capabilities={"alwaysMatch": {"acceptInsecureCerts": True}})
         await self.ask("session.subscribe", events=["log.entryAdded"])
         self._tab = (await self.ask("browsingContext.getTree"))["contexts"][0]["context"]
 
@@ -50,7 +50,7 @@ class Firefox:
 
     def _read(self, entry: dict[str, Any]) -> None:
         # That a peer is down is an error to the browser, which the page shows.
-        if entry["type"] == "javascript" and not re.search(r"ws://|/live\b.*did not succeed", entry["text"]):
+        if entry["type"] == "javascript" and not re.search(r"wss?://|/live\b.*did not succeed", entry["text"]):
             self.problems.append(entry["text"])
 
     async def open(self, url: str, width: int = 1280, height: int = 800) -> None:

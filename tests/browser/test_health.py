@@ -108,6 +108,7 @@ UNSEEN = {"alive": False, "serving": False, "role": "unknown", "leader": -1}
 DEAD = UNSEEN | {"role": "unreachable"}
 CRASHED = DEAD | {"crashed": True}
 LOOKING = {"serving": False, "role": "looking", "leader": -1}
+JOINING = {"serving": False}
 REFUSAL = {"refusals": [{"action": "follow", "reason": "its history differs", "remedy": "run `this`"}]}
 
 
@@ -128,6 +129,12 @@ REFUSAL = {"refusals": [{"action": "follow", "reason": "its history differs", "r
         ({1: {"refusals": [{"action": "admit", "reason": "wrong password", "remedy": ""}]}}, [], "healthy: "),
         ({1: LOOKING, 2: LOOKING, 3: LOOKING}, [], "down: .* election is in progress.*trioquorum explain"),
         ({1: LOOKING, 2: LOOKING, 3: LOOKING}, [[1], [2], [3]], "down: the network is partitioned"),
+        ({3: {"paused": True}}, [], "down: there is no leader, and no election has begun yet"),
+        ({}, [[1, 2], [3]], "down: there is no leader, and no election has begun yet"),
+        ({3: LOOKING}, [[1, 2], [3]], "down: there is no leader, and no election has begun yet"),
+        ({1: JOINING, 2: JOINING, 3: JOINING}, [], "down: peer 3 is elected, but has not synchronized a quorum yet"),
+        ({1: {"overdue": True}}, [], "unknown: peer 1 has stopped reporting"),
+        ({1: {"silent": True}, 3: {"learners": [1, 2]}}, [], "unknown: peer 1 has stopped reporting"),
         ({1: LOOKING}, [[1], [2, 3]], "degraded: peer 1 is cut off"),
         ({1: LOOKING}, [], "degraded: peer 1 has not joined the leader"),
         ({1: {"paused": True}}, [], "degraded: .* Resume peer 1"),
@@ -151,7 +158,8 @@ def test_no_view_reports_an_outage_if_only_the_browser_is_cut_off(modules, how):
         if len(hidden) == 3:
             assert (health.partition(":")[0], headline) == ("unknown", "no peer is reachable")
             continue
-        assert health.startswith("unknown" if "3" in hidden and how != "never reached" else "healthy"), hidden
+        is_in_doubt = how == "silent" or ("3" in hidden and how == "lost")  # A silent peer may be frozen.
+        assert health.startswith("unknown" if is_in_doubt else "healthy"), hidden
         assert re.match(rf"peer 3 leads .* cannot reach peers? {', '.join(hidden)}$", headline)
         assert kinds == ["unseen" if peer in hidden else None for peer in "123"]
 

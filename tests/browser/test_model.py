@@ -323,7 +323,7 @@ def test_leader_timeline(modules: Page, timed_events: list[tuple[Any, ...]], era
 
 def test_https_page_uses_wss(modules: Page) -> None:
     script = """
-        const { socketUrl } = await import("/net/feed.js");
+        const { socketUrl } = await import("/net/routes.js");
         return ["https:", "http:"].map((page) => socketUrl("http://zk1:8081/", "/feed", page));
     """
     assert run(modules, script) == ["wss://zk1:8081/feed", "ws://zk1:8081/feed"]

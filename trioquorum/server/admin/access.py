@@ -8,17 +8,19 @@ Prometheus and health checks use whatever host name they were given, so the path
 They reveal only metrics, no znode, client or session, and change nothing. A token, if set, is required there too.
 
 Without a token, everything else is for local clients. A reverse proxy or sidecar also connects from loopback, so
-``client_ip`` hides the address of any request that shows signs of one.
+``client_ip`` hides the address of any request that shows signs of one. It also hides the address of another member
+that has relayed a request (``admin/relay.py``).
 """
 
 import hmac
 import re
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
 from trioquorum.server.admin.http import Head, Refused
 from trioquorum.server.admin.settings import AdminSettings, encode_host
-from trioquorum.server.client_port.locality import UNKNOWN_IP, is_local
+from trioquorum.server.client_port.locality import UNKNOWN_IP, VIA, is_local
 from trioquorum.transport import LOOPBACK_HOSTS, WILDCARD_HOSTS, parse_host
 
 TOKEN_PREFIX: Final = "token."
@@ -37,13 +39,24 @@ ANY_HOST: Final = frozenset(
 FORWARDING_HEADERS: Final = re.compile(r"forwarded|via|x-real-ip|x-forwarded-.*|x-envoy-.*|l5d-.*")
 """Headers that reverse proxies and service meshes add."""
 
+RELAY_VIA: Final = "1.1 trioquorum"
+"""The Via header of a request that another member has relayed."""
+CLAIMED_HOPS_MAX: Final = 3
+
+
+def is_relayed(head: Head) -> bool:
+    """Return whether another member has relayed the request."""
+    return RELAY_VIA in head.headers.get("via", "")
+
 
 def client_ip(head: Head, settings: AdminSettings, source_ip: str, local_ip: str) -> str:
-    """Return the client's address for access control: ``UNKNOWN_IP`` if a proxy on this machine relayed the request.
+    """Return the client's address for access control: ``UNKNOWN_IP`` behind a member or a proxy on this machine.
 
     ``local_ip`` is the address on which the connection arrived. Forwarding headers are only ever used to take
     privileges away, since any client can set them.
     """
+    if is_relayed(head):
+        return UNKNOWN_IP
     if not is_local(source_ip):
         return source_ip
     host = _host_name(head.headers.get("host", ""))
@@ -53,10 +66,38 @@ def client_ip(head: Head, settings: AdminSettings, source_ip: str, local_ip: str
     return source_ip
 
 
+def list_hops(head: Head, source_ip: str) -> tuple[str, ...]:
+    """Return the last addresses in X-Forwarded-For, and ``source_ip`` unless that is a proxy on loopback."""
+    claimed = []
+    for text in head.headers.get("x-forwarded-for", "").rsplit(",", CLAIMED_HOPS_MAX)[-CLAIMED_HOPS_MAX:]:
+        with suppress(ValueError):
+            claimed.append(str(ip_address(text.strip().partition("%")[0])))
+    return (*claimed, source_ip) if source_ip and not (claimed and is_local(source_ip)) else tuple(claimed)
+
+
+def describe_client(hops: tuple[str, ...], ip: str, port: int) -> str:
+    """Format a client's address for histories and logs, where ``ip`` is the result of ``client_ip``.
+
+    It is ``admin://host:port``, or ``admin://client/via/host:port`` behind a proxy. Only the last host counts for ACLs,
+    and it is the word ``proxy`` if ``ip`` is unknown. A client without an address is ``admin://memory``.
+    """
+    if not ip:
+        return "admin://memory"
+    hosts = [f"[{hop}]" if ":" in hop else hop for hop in hops]
+    if ip == UNKNOWN_IP:
+        hosts = [*(hosts or ["unknown"]), "proxy"]
+    return f"admin://{VIA.join(hosts)}:{port}"
+
+
 def is_same_machine(head: Head, source_ip: str, local_ip: str) -> bool:
     """Return whether a request comes from the IP address that it was sent to, and thus over the loopback interface."""
-    is_relayed = any(FORWARDING_HEADERS.fullmatch(name) for name in head.headers)
-    return source_ip == local_ip == _host_name(head.headers.get("host", "")) and not is_relayed
+    is_forwarded = any(FORWARDING_HEADERS.fullmatch(name) for name in head.headers)
+    return source_ip == local_ip == _host_name(head.headers.get("host", "")) and not is_forwarded
+
+
+def is_other_machine(source_ip: str, local_ip: str) -> bool:
+    """Return whether a connection is known to have crossed a network."""
+    return source_ip not in (local_ip, UNKNOWN_IP) and not is_local(source_ip)
 
 
 def check_names(head: Head, settings: AdminSettings) -> None:

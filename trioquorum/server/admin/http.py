@@ -194,7 +194,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     ``raw`` holds the bytes received so far, to be replayed for a WebSocket handshake. ``ip`` is the client's address
     for access control, or empty if the client has the token or runs in this process. ``remote`` is its address in any
-    case, as ``admin://host:port``, and ``subject`` is that of its verified certificate.
+    case (see ``access.describe_client``), and ``subject`` is that of its verified certificate.
     """
 
     method: str
@@ -207,6 +207,10 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     subject: str = ""
     is_local: bool = False
     """Whether the client addressed this machine directly from this machine, so that nothing crossed a network."""
+    is_exposed: bool = False
+    """Whether the request has arrived from another machine without encryption."""
+    hops: tuple[str, ...] = ()
+    """The IP addresses from the client to the connection's source. All but the last are unverified claims."""
     body: bytes = b""
 
     @property

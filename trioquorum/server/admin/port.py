@@ -12,6 +12,7 @@ import re
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final
@@ -24,6 +25,7 @@ from trioquorum.errors import first_cause, name_cause
 from trioquorum.events import LogRateLimiter
 from trioquorum.server.admin import access, websockets
 from trioquorum.server.admin.http import Answer, Head, HttpConnection, Refused, StreamedBody
+from trioquorum.server.admin.relay import Relay
 from trioquorum.server.admin.settings import AdminSettings
 from trioquorum.server.client_port.addresses import plain_ip
 from trioquorum.server.client_port.admission import RefusalLog
@@ -58,6 +60,9 @@ TYPES: Final = {
 }
 """Files of other types are not served."""
 
+MEMBER_ROUTE: Final = re.compile(r"/peers/(?P<member>[0-9]{1,19})(?P<route>/[a-z]+)")
+"""Matches the path of a WebSocket route of a given member; see ``admin/relay.py``."""
+
 FAILURE_LINES_MAX: Final = 10
 """The number of unexpected errors that one port logs per minute."""
 FAILURE_CHARS_MAX: Final = 500
@@ -77,11 +82,13 @@ class AdminPort:
         uploads: Mapping[str, Upload] = MappingProxyType({}),
         has_page: bool = True,
         refusals: RefusalLog | None = None,
+        relay: Relay | None = None,
     ) -> None:
         """``open_paths`` need no token, ``paths`` do. A route that ends in ``/`` matches all paths directly below it.
 
         The POST routes are ``post_paths``, with a short body, and ``uploads``, with a streamed body of any length.
-        ``refusals`` logs the connections that are closed because the port is full.
+        ``refusals`` logs the connections that are closed because the port is full. With ``relay``, the ``endpoints``
+        of every member are served below ``/peers/ID``.
         """
         self.settings = settings
         self.failures = 0
@@ -96,6 +103,7 @@ class AdminPort:
         self._post_handlers = post_paths
         self._uploads = uploads
         self._has_page = has_page
+        self._relay = relay
         self.refusals = refusals
         self._connections = 0
         self._open = dict.fromkeys(endpoints, 0)
@@ -127,7 +135,7 @@ class AdminPort:
             if self.refusals is not None:
                 ip, port, _ = _addresses(stream)
                 reason = f"too many connections to the HTTP port {self.settings.port}: the limit is {limit}"
-                self.refusals.report(_remote(ip, port), reason, ip)
+                self.refusals.report(access.describe_client((ip,), ip, port), reason, ip)
             await trio.aclose_forcefully(stream)
             return
         self._connections += 1
@@ -156,6 +164,7 @@ class AdminPort:
             if (accepted := await self.accept_tls(stream, source_ip)) is None:
                 return
             stream, subject = accepted
+        is_exposed = self.settings.tls is None and access.is_other_machine(source_ip, local_ip)
         connection = HttpConnection(stream, self.settings.limits)
         keep_alive = True
         while keep_alive:
@@ -168,11 +177,14 @@ class AdminPort:
                 access.check_names(head, self.settings)
                 access.check_remote_access(head, self.settings, ip)
                 is_local = access.is_same_machine(head, source_ip, local_ip)
-                # The token gives a client the privileges of a local one.
-                remote, ip = _remote(ip, source_port), "" if self.settings.token else ip
+                hops = access.list_hops(head, source_ip)
+                remote = access.describe_client(hops, ip, source_port)
+                ip = "" if self.settings.token else ip  # The token gives a client the privileges of a local one.
                 if not (self.settings.trusts_local or subject):
                     ip = UNKNOWN_IP
-                head = msgspec.structs.replace(head, ip=ip, remote=remote, subject=subject, is_local=is_local)
+                head = msgspec.structs.replace(
+                    head, ip=ip, remote=remote, hops=hops, subject=subject, is_local=is_local, is_exposed=is_exposed
+                )
                 if head.wants_websocket:
                     await self._open_websocket(connection, head)
                     return
@@ -215,6 +227,8 @@ class AdminPort:
         return await file_response(head, self.settings)
 
     async def _open_websocket(self, http: HttpConnection, head: Head) -> None:
+        found = MEMBER_ROUTE.fullmatch(head.path) if self._relay else None
+        head = msgspec.structs.replace(head, path=found["route"]) if found else head
         endpoint = self._endpoints.get(head.path)
         if endpoint is None:
             raise Refused(404, "unknown WebSocket endpoint", fatal=True)
@@ -223,11 +237,14 @@ class AdminPort:
             raise Refused(503, "too many open WebSockets", fatal=True)
         limits = self.settings.limits
         websockets.check_handshake(head, endpoint.subprotocol)
+        serve = endpoint.serve_websocket
+        if found and self._relay and (member := int(found["member"])) != self._relay.own_id:
+            serve = partial(self._relay.serve_websocket, member)
         with self._track_open(head.path):
             async with websockets.accepted(
                 http, head, endpoint.subprotocol, endpoint.message_bytes_max, limits
             ) as connection:
-                await endpoint.serve_websocket(connection, head)
+                await serve(connection, head)
 
     @contextmanager
     def _track_open(self, path: str) -> Iterator[None]:
@@ -318,10 +335,3 @@ def _addresses(stream: trio.abc.Stream) -> tuple[str, int, str]:
         return plain_ip(host), port, plain_ip(stream.socket.getsockname()[0])
     except OSError:
         return UNKNOWN_IP, 0, ""
-
-
-def _remote(ip: str, port: int) -> str:
-    """Format a client's address as ``admin://host:port``, or ``admin://memory`` if it has none."""
-    if not ip:
-        return "admin://memory"
-    return f"admin://[{ip}]:{port}" if ":" in ip else f"admin://{ip}:{port}"

@@ -25,6 +25,7 @@ from trioquorum.server.admin.http import Answer, Head, json_response
 from trioquorum.server.admin.identities import Authenticator
 from trioquorum.server.admin.metrics_text import of_this_process, prometheus
 from trioquorum.server.admin.port import AdminPort, Endpoint
+from trioquorum.server.admin.relay import Relay
 from trioquorum.server.admin.sampling import MemberProbe, Sampler
 from trioquorum.server.admin.settings import AdminSettings
 from trioquorum.server.admin.state import ObservedPeer
@@ -67,6 +68,7 @@ class Admin:
         self.histories = Histories(config, env, self.state, self.auth, settings)
         self.records_clients = env.disks is None
         self.top = Top(config, self.state, events, settings)
+        self.relay = Relay(config, settings, events)
         self._config = config
         self._hides_clients = bool(refusal(config, "cons", "" if settings.trusts_local else UNKNOWN_IP))
         self._instance = secrets.token_hex(8)
@@ -74,6 +76,7 @@ class Admin:
         self.port = AdminPort(
             settings,
             refusals=RefusalLog(events, trio.current_time),
+            relay=self.relay,
             open_paths={"/peers.json": self._peers, "/live": self._handle_liveness, "/ready": self._handle_readiness},
             paths={
                 "/metrics": self._metrics,
@@ -203,6 +206,7 @@ class Admin:
         peers = [{"id": member.id, "admin": member.admin} for member in self.state.member_infos()]
         fields = {"self": self._config.my_id, "controls": False, "token": bool(self.settings.token), "peers": peers}
         fields |= {"sasl": bool(self._config.auth.sasl_users), "local": head.is_local}
+        fields |= {"relays": self.relay.list_login_schemes(head)}
         return json_response(fields | {"digest": self._config.auth.digest_algorithm, "instance": self._instance})
 
     def load_certificates(self, events: Events, nursery: trio.Nursery) -> None:

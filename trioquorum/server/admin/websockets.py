@@ -137,7 +137,7 @@ async def close(connection: WebSocketConnection, code: int, reason: str, limits:
         await connection.aclose(code=code, reason=reason)
 
 
-async def send(connection: WebSocketConnection, message: bytes, limits: AdminLimits) -> bool:
+async def send(connection: WebSocketConnection, message: bytes | str, limits: AdminLimits) -> bool:
     """Send one message; return false if the connection is closed or the send takes longer than ``send_s``."""
     try:
         with trio.fail_after(limits.send_s):

@@ -13,6 +13,9 @@ from trioquorum.server.client_port.addresses import plain_ip
 UNKNOWN_IP: Final = "0.0.0.0"
 """The address of an admin client whose real address a proxy hides."""
 
+VIA: Final = "/via/"
+"""Separates the hosts in the address of an admin client behind a proxy. Only the last host is verified."""
+
 
 class RelayedIp(str):
     """The loopback source address of a connection that arrived at a non-loopback address.

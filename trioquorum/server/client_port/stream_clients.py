@@ -15,6 +15,7 @@ import trio
 from trioquorum.errors import ConfigError, LinkClosed, PeerProtocolError
 from trioquorum.server.client_port.admission import ClientSide
 from trioquorum.server.client_port.connection import Connection
+from trioquorum.server.client_port.locality import UNKNOWN_IP, VIA
 from trioquorum.server.pipeline.connection_state import ClientState
 from trioquorum.server.pipeline.service import Service
 from trioquorum.transport import Address, Link, Listener
@@ -26,10 +27,11 @@ STUCK_REASON: Final = "stopped reading its final replies; some are lost"
 
 def remote_ip(remote: str) -> str:
     """Return the IP address in a link's ``remote``, or ``NO_IP`` if the transport has no IP addresses."""
+    _, is_forwarded, source = remote.rpartition(VIA)
     try:
-        return str(ip_address(Address.parse(remote).host))
+        return str(ip_address(Address.parse(f"admin://{source}" if is_forwarded else remote).host))
     except ConfigError, ValueError:
-        return NO_IP
+        return UNKNOWN_IP if is_forwarded else NO_IP
 
 
 class LinkClient(Connection):

@@ -1,8 +1,9 @@
 // The entry point of the page: connects the peers' event streams to the model, and the model to the views.
-import { Feeds, ownAdmin } from "./net/feed.js";
+import { Feeds } from "./net/feed.js";
+import { fetchPeersInfo, ownAdmin } from "./net/routes.js";
 import { Model } from "./model/model.js";
 import { headlineOf } from "./model/health.js";
-import { tokenFor } from "./net/token.js";
+import { Token } from "./net/token.js";
 import { el } from "./views/dom.js";
 import { ElectionCache } from "./model/election_cache.js";
 import { mount as banner } from "./views/banner.js";
@@ -33,6 +34,7 @@ const TREE_STAGE = "ensemble-beside-tree";
 const TOAST_MS = 6000;
 const TICK_MS = 1000;
 const ALONE = [{ id: 1, admin: ownAdmin() }]; // a standalone server has no members
+const NO_SERVER = { self: null, controls: false, token: false, peers: [] };
 
 function themed() {
   const dark = matchMedia("(prefers-color-scheme: dark)");
@@ -72,6 +74,14 @@ function foldable() {
     localStorage.setItem(TREE_STAGE, "shown");
     show();
   };
+}
+
+/** Make the skip link move only the focus, because the URL's fragment selects the tab. */
+function skippable() {
+  document.querySelector(".skip").addEventListener("click", (event) => {
+    event.preventDefault();
+    ["panel", "news"].map((id) => document.getElementById(id)).find((it) => it.checkVisibility()).focus();
+  });
 }
 
 function toast(text) {
@@ -145,17 +155,16 @@ function summary(model) {
 }
 
 async function begin() {
+  const token = new Token(toast);
   themed();
+  skippable();
   const showBesideTree = foldable();
   const model = new Model();
-  let peersInfo = { self: null, controls: false, token: false, peers: [] };
-  try {
-    peersInfo = await (await fetch("peers.json")).json();
-  } catch {
-    toast("This admin port does not respond; recordings can still be opened.");
-  }
-  const token = peersInfo.token ? await tokenFor() : "";
-  const feeds = new Feeds(model, token, peersInfo.self);
+  const peersInfo = await fetchPeersInfo() ?? NO_SERVER;
+  if (peersInfo === NO_SERVER) toast("This admin port does not respond; recordings can still be opened.");
+  if (peersInfo.token) await token.verify();
+  token.addEventListener("change", () => model.tokenIsMissing(token.isMissing));
+  const feeds = new Feeds(model, token, peersInfo);
   const context = { model, feeds, peersInfo, token, toast, showBesideTree, book: new ElectionCache(model) };
   banner(document.getElementById("health"), context);
   picture(document.getElementById("picture"), context);

@@ -15,6 +15,8 @@ const HANGING_FLUSH_MS = 2000; // the same threshold as in `trioquorum status`
  * @property {number} parted_ms when the partition began
  * @property {number[]} [connecting] the peers to which the page, just opened, is still connecting
  * @property {Map<number, {ms: number, led: boolean}>} [losses] when the others last lost each peer
+ * @property {Map<number, string>} [obstacles] why the page has no event stream of a peer, if it knows
+ * @property {boolean} [lacksToken] whether the servers reject the page's token
  */
 
 /** @typedef {{kind: string, known: string, since_ms: number, awaited: string}} Diagnosis
@@ -23,6 +25,7 @@ const HANGING_FLUSH_MS = 2000; // the same threshold as in `trioquorum status`
 
 export const isResponsive = (state) => state.alive && !state.paused && !state.silent;
 export const isKnownDown = (state) => state.paused || state.crashed || state.role === "stopped";
+export const refusesToLead = (state) => state.refusals.some(({ action }) => action === "lead");
 const diskHangs = (state) => state.pending_flush_ms > HANGING_FLUSH_MS;
 
 /**
@@ -59,8 +62,8 @@ export function supporters(scene, id) {
 /** The effective leader: it serves, or is unseen and has a serving learner, and it has a quorum of supporters; null if there is none. */
 export function leaderOf(scene) {
   const serving = [...scene.states.values()].filter((state) => isResponsive(state) && state.serving);
-  const unseen = serving.filter(({ leader }) => scene.states.has(leader) && isUnseen(scene, leader));
-  const leading = [...serving.filter(({ role }) => role === "leading"), ...unseen.map(({ leader, epoch, since_ms }) => ({ id: leader, epoch, since_ms }))]
+  const ofUnseen = serving.filter(({ leader }) => scene.states.has(leader) && isUnseen(scene, leader));
+  const leading = [...serving.filter(({ role }) => role === "leading"), ...ofUnseen.map(({ leader, epoch, since_ms }) => ({ id: leader, epoch, since_ms }))]
     .filter(({ id }) => !scene.members.length || isQuorum(scene.members, supporters(scene, id)));
   return leading.sort((a, b) => b.epoch - a.epoch)[0] ?? null;
 }
@@ -75,12 +78,15 @@ export function diagnose(scene, id) {
   const state = scene.states.get(id);
   if (scene.connecting?.includes(id)) return { kind: "connecting", known: "is being contacted", since_ms: 0, awaited: "" };
   if (state.paused) return gone("has been paused", state.paused_ms, "It does not respond, but its connections stay open. Resume it.");
-  if (isUnseen(scene, id)) return { kind: "unseen", known: "cannot be reached from this page", since_ms: 0, awaited: "No other peer reports it as down." };
+  if (scene.lacksToken && !isResponsive(state)) return unseen("The page needs a valid token.");
+  const obstacle = scene.obstacles?.get(id) ?? "";
+  if (isUnseen(scene, id) && !state.silent) return unseen(`No other peer reports it as down. ${obstacle}`.trim());
+  if (isUnseen(scene, id)) return { ...unseen("No other peer reports it as down yet."), known: "has been silent", since_ms: state.received_ms };
   const loss = !state.alive && state.role === "unknown" && scene.losses?.get(id);
   if (loss && ![...scene.states.values()].some(({ election, quorum }) => election.has(id) || quorum.has(id))) {
     return gone(`${loss.led ? "led" : "was connected"} until ${timeText(loss.ms)}, when the others lost it`, 0, RESTART);
   }
-  if (!state.alive && state.role === "unknown") return gone("has not responded yet", 0, "Check that it runs, and that this machine reaches its admin port.");
+  if (!state.alive && state.role === "unknown") return gone("has not responded yet", 0, `Check that it runs, and that this machine reaches its admin port. ${obstacle}`.trim());
   if (!state.alive) return gone(state.role === "stopped" ? "has been stopped" : "has been unreachable", state.since_ms, RESTART);
   if (state.silent) return gone("keeps its connection open but has been silent", state.received_ms, UNFREEZE);
   if (scene.connecting?.length) return null; // Its quorum or its leader may be among the peers that are still to respond.
@@ -108,6 +114,7 @@ const RESTART = "Restart it, or check its machine and network.";
 const UNFREEZE = "Check whether its process is suspended or short of CPU or memory, and restart it if it stays silent.";
 
 const gone = (known, since_ms, awaited) => ({ kind: "gone", known, since_ms, awaited });
+const unseen = (awaited) => ({ kind: "unseen", known: "cannot be reached from this page", since_ms: 0, awaited });
 
 function ofLeader(scene, state) {
   const with_it = supporters(scene, state.id);
@@ -116,8 +123,9 @@ function ofLeader(scene, state) {
   const missing = voters(scene.members).filter((id) => !with_it.includes(id));
   const needs = `It needs ${quorumText(scene.members)} and waits for ${peersText(missing, "or")}`;
   if (!state.serving) {
+    if (refusesToLead(state)) return { kind: "waits", known: "was elected, but has been unable to lead", since_ms: state.since_ms, awaited: "" };
     const known = "was elected and has been synchronizing a quorum";
-    return { kind: "waits", known, since_ms: state.since_ms, awaited: enough ? "Its epoch begins in a moment." : `${needs}.` };
+    return { kind: "waits", known, since_ms: state.since_ms, awaited: enough ? "It leads once they have accepted its epoch and stored its history." : `${needs}.` };
   }
   return {
     kind: "alone",
@@ -170,6 +178,9 @@ function ofLearner({ states, groups, parted_ms }, state) {
     return { kind: "alone", known: `has been cut off from its leader (peer ${leader.id})`, since_ms: parted_ms, awaited };
   }
   if (state.serving) return null;
+  if (leader && refusesToLead(leader)) {
+    return { kind: "waits", known: `has been waiting for peer ${leader.id}`, since_ms: state.since_ms, awaited: "It serves once that peer leads." };
+  }
   const from = state.leader > 0 ? ` with peer ${state.leader}` : "";
   return { kind: "waits", known: `has been synchronizing${from}`, since_ms: state.since_ms, awaited: "It serves once it has caught up." };
 }

@@ -1,5 +1,5 @@
 // The health of the whole ensemble: healthy, degraded, down or unknown, the reason, and what to do. Pure.
-import { LEARNS, degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf, reachesQuorum } from "./diagnosis.js";
+import { LEARNS, degradationsOf, diagnose, isKnownDown, isResponsive, isUnseen, leaderOf, reachesQuorum, refusesToLead } from "./diagnosis.js";
 import { arePartitioned, isQuorum, quorumText } from "./quorum.js";
 import { peersText, timeText } from "./words.js";
 
@@ -12,6 +12,7 @@ import { peersText, timeText } from "./words.js";
  */
 export function healthOf(scene) {
   const all = [...scene.states.values()];
+  if (scene.lacksToken) return { level: "unknown", reason: "the servers reject this page's token", remedy: "Enter the current one." };
   if (scene.connecting?.length) return { level: "unknown", reason: "waiting for the peers", remedy: "" };
   if (all.every(({ role }) => role === "unknown")) return { level: "unknown", reason: "no peer has responded yet", remedy: "" };
   if (!all.some(isResponsive)) {
@@ -25,7 +26,11 @@ export function healthOf(scene) {
   if (leader === null) return refusal ? down(`there is no leader, and ${refusal.reason}`, refusal.remedy) : withoutLeader(scene, ids, unseen);
   const problem = refusal ?? missingPeers(scene, ids, unseen, leader) ?? degradedPeer(scene, ids);
   if (problem) return { level: "degraded", ...problem };
-  const remedy = unseen.length ? `This page cannot reach the admin port of ${peersText(unseen)}.` : "";
+  // A frozen peer stays in sync for the leader until its heartbeats time out.
+  const quiet = ids.filter((id) => isQuiet(scene.states.get(id)));
+  if (quiet.length) return { level: "unknown", reason: `${agree(quiet, "has", "have")} stopped reporting, but no other peer reports a failure yet`, remedy: "" };
+  const obstacle = unseen.map((id) => scene.obstacles?.get(id)).find(Boolean) ? " The status of the peers says why." : "";
+  const remedy = unseen.length ? `This page cannot reach the admin port of ${peersText(unseen)}.${obstacle}` : "";
   // Only the leader knows who is in sync. Without its view, a peer that the page has lost may have failed.
   if (unseen.includes(leader) && unseen.some((id) => scene.states.get(id).role !== "unknown")) {
     return { level: "unknown", reason: `the reachable peers still follow peer ${leader}`, remedy };
@@ -39,22 +44,26 @@ export function headlineOf(scene) {
   const ids = idsOf(scene);
   const states = ids.map((id) => scene.states.get(id));
   const leader = leaderOf(scene);
-  const serving = states.filter((state) => state.serving && !diagnose(scene, state.id)).length;
+  const serving = states.filter((state) => state.serving && !isQuiet(state) && !diagnose(scene, state.id)).length;
   const unseen = ids.filter((id) => isUnseen(scene, id));
   const others = unseen.length ? `, and this page cannot reach ${peersText(unseen)}` : "";
   if (leader) return `peer ${leader.id} leads epoch ${leader.epoch}; ${serving} of ${ids.length} peers ${serving === 1 ? "serves" : "serve"}${others}`;
+  if (scene.lacksToken) return "the token is rejected";
   if (!states.some(isResponsive)) return "no peer is reachable";
   if (states.some((state) => state.role === "standalone")) return "one standalone server";
   if (healthOf(scene).level === "unknown") return "the leader is not known yet";
   const former = states.find((state) => state.role === "leading" && diagnose(scene, state.id)?.kind === "alone");
   if (former) return `no leader: peer ${former.id} has lost its quorum`;
-  const chosen = states.find((state) => state.role === "leading" && !state.serving && isResponsive(state));
-  if (chosen) return `peer ${chosen.id} is elected and is synchronizing a quorum`;
+  const chosen = states.find(isElected);
+  if (chosen) return `peer ${chosen.id} is elected${refusesToLead(chosen) ? ", but cannot lead" : " and is synchronizing a quorum"}`;
   const looking = states.filter((state) => isResponsive(state) && state.role === "looking").length;
+  if (!looking) return "no leader, and no election has begun yet";
   return `no leader; ${looking} of ${ids.length} peers ${looking === 1 ? "is" : "are"} in an election`;
 }
 
 const idsOf = ({ members, states }) => (members.length ? members.map(({ id }) => id) : [...states.keys()]);
+const isQuiet = (state) => state.silent || state.overdue;
+const isElected = (state) => state.role === "leading" && !state.serving && isResponsive(state);
 const down = (reason, remedy) => ({ level: "down", reason, remedy });
 const agree = (ids, one, many) => `${peersText(ids)} ${ids.length === 1 ? one : many}`;
 
@@ -84,7 +93,12 @@ function withoutLeader(scene, ids, unseen) {
   if (degraded) return down(`there is no leader, and ${degraded.reason}`, degraded.remedy);
   const starting = running.filter((id) => states.get(id).role === "starting");
   if (starting.length) return down(`${agree(starting, "is", "are")} still loading data`, "Wait; the log shows the progress.");
-  return down("there is no leader while an election is in progress", "Wait a few seconds. If it lasts, `trioquorum explain` shows why.");
+  const wait = "Wait a few seconds. If it lasts, `trioquorum explain` shows why.";
+  const chosen = running.find((id) => isElected(states.get(id)));
+  if (chosen) return down(`peer ${chosen} is elected, but has not synchronized a quorum yet`, wait);
+  // A peer that is cut off from every quorum may look for a leader, but it cannot elect one.
+  const isElecting = running.some((id) => states.get(id).role === "looking" && (!members.length || reachesQuorum(scene, id)));
+  return down(isElecting ? "there is no leader while an election is in progress" : "there is no leader, and no election has begun yet", wait);
 }
 
 function bringBack(states, ids) {

@@ -6,6 +6,7 @@ import { blank, fold, crashedBy, processChangeOf } from "./state.js";
 import { endsRole } from "./tasks.js";
 
 const SILENT_MS = 6000; // a peer whose feed is open sends a few frames per second
+const OVERDUE_MS = 1500; // a peer whose sample is this late is no longer said to serve
 const CONNECT_MS = 2500; // peers that have not responded this long after the page learned of any count as unreachable
 const RECENT = 64; // number of recent events per peer that are searched for the loss of another peer
 const PAGE = 0; // the pseudo-peer whose log holds the page's own observations and a simulation's faults
@@ -25,6 +26,8 @@ export class Model extends EventTarget {
   #due = false;
   #scrubbed = new Map();
   #losses = new Map(); // from the events that peers retained, for peers that were gone before the page opened
+  #obstacles = new Map(); // why the page has no stream of a peer, if it knows
+  #lacksToken = false;
 
   /** Ids of members, and of every peer that sent a frame, ascending. */
   ids() {
@@ -48,8 +51,9 @@ export class Model extends EventTarget {
   /** The state of a peer at the shown time, or at present if `live` is true. */
   state(id, live = this.live) {
     if (live) {
-      const { now, received_ms } = this.#known(id);
-      return Object.assign(now, { received_ms, silent: this.silence_ms(id, live) > 0 });
+      const { now, received_ms, link, log } = this.#known(id);
+      const overdue = link === "live" && Date.now() - received_ms > OVERDUE_MS + (log.samples.at(-1)?.period_ms ?? 0);
+      return Object.assign(now, { received_ms, overdue, silent: this.silence_ms(id, live) > 0 });
     }
     if (!this.#scrubbed.has(id)) this.#scrubbed.set(id, this.#known(id).log.at(this.#shown_ms));
     return this.#scrubbed.get(id);
@@ -103,7 +107,8 @@ export class Model extends EventTarget {
     const states = new Map(this.ids().map((id) => [id, this.state(id, live)]));
     const early = live && Date.now() - (this.#opened_ms ?? Date.now()) < CONNECT_MS;
     const connecting = early ? this.ids().filter((id) => this.link(id) === "dialling" && states.get(id).role === "unknown") : [];
-    return { members: this.members, states, groups, parted_ms, connecting, losses: live ? this.#losses : new Map() };
+    const present = live ? { losses: this.#losses, obstacles: this.#obstacles, lacksToken: this.#lacksToken } : {};
+    return { members: this.members, states, groups, parted_ms, connecting, ...present };
   }
 
   /** The first and last time for which there is data. */
@@ -244,6 +249,17 @@ export class Model extends EventTarget {
     }
     peer.link = link;
     peer.received_ms = Date.now();
+    this.#changed();
+  }
+
+  /** Record why the page has no event stream of a peer, as a sentence; an empty one means that no reason is known. */
+  obstacleIs(id, reason) {
+    this.#obstacles.set(id, reason);
+  }
+
+  /** Record whether the servers reject the page's token. */
+  tokenIsMissing(isMissing) {
+    this.#lacksToken = isMissing;
     this.#changed();
   }
 

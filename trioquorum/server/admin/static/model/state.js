@@ -16,13 +16,14 @@ export const zxidParts = (value) => `epoch ${big(value) >> 32n}, transaction ${b
 /**
  * A peer of which nothing is known. `zxid_ms` is when its zxid was reported; `groups` are the sides of a partition, which
  * only peer 0 (the fault injector, or the page) reports. `silent`: its feed is open, and nothing came since `received_ms`.
+ * `overdue`: the same, but possibly for too short a time to call it a fault.
  */
 export function blank(id) {
   return {
     id, alive: false, paused: false, crashed: false, role: "unknown", phase: "", serving: false, reason: "", since_ms: 0, paused_ms: 0,
     leader: -1, epoch: 0, zxid: -1n, zxid_ms: 0, round: 0, vote: null, withdrawn: false,
     election: new Set(), quorum: new Set(), learners: new Map(), sessions: 0, watches: 0, znodes: 0,
-    groups: [], parted_ms: 0, silent: false, received_ms: 0, runs: "", version: "",
+    groups: [], parted_ms: 0, silent: false, overdue: false, received_ms: 0, runs: "", version: "",
     pending_flush_ms: 0, standstill_ms: 0, unreached: [], slow: [], slow_link_ms: 0, refusals: [],
   };
 }

@@ -1,5 +1,6 @@
 // The user's login, which goes with the handshake of every WebSocket that reads znodes (admin/identities.py).
-import { ownAdmin, protocols, socketUrl } from "./feed.js";
+import { protocols } from "./feed.js";
+import { ownAdmin, socketUrl } from "./routes.js";
 
 const LOOPBACK = /^(localhost|127\.[\d.]+|\[::1\])$/;
 const hex = (text) => Array.from(new TextEncoder().encode(text), (byte) => byte.toString(16).padStart(2, "0")).join("");
@@ -10,7 +11,7 @@ export class Login {
   #isLocal;
 
   /**
-   * @param {string} token the admin token, or empty
+   * @param {import("./token.js").Token} token
    * @param {boolean} isLocal whether the browser is on the machine that served the page
    * @param {string} scheme "sasl" or "digest"; empty before a user has logged in
    * @param {string} secret `user:password`
@@ -27,7 +28,7 @@ export class Login {
   /** Whether this login may be sent to an admin port. A SASL password must be encrypted, or stay on this machine. */
   maySendTo(admin) {
     return this.scheme !== "sasl" || socketUrl(admin, "").startsWith("wss:") || LOOPBACK.test(new URL(admin).hostname) ||
-      (this.#isLocal && admin === ownAdmin());
+      (this.#isLocal && `${admin}/`.startsWith(`${ownAdmin()}/`));
   }
 
   /** Open a WebSocket to an admin port, with this login if it may be sent there. */

@@ -1,5 +1,6 @@
 // Fetches the load statistics of a peer from its admin port.
-import { protocols, socketUrl } from "./feed.js";
+import { protocols } from "./feed.js";
+import { socketUrl } from "./routes.js";
 
 const TIMEOUT_MS = 5000;
 

@@ -1,6 +1,7 @@
 // The controls of `trioquorum ensemble` and the simulator: kill, pause, restart and partition peers.
 import { encode } from "../net/msgpack.js";
-import { framesOf, ownAdmin, protocols, socketUrl } from "../net/feed.js";
+import { framesOf, protocols } from "../net/feed.js";
+import { ownAdmin, socketUrl } from "../net/routes.js";
 import { button, colour, el } from "./dom.js";
 import { leaderOf } from "../model/diagnosis.js";
 

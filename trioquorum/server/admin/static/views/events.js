@@ -6,6 +6,7 @@ import { GROUPS, groupOf, isWarning, sentence } from "../model/words.js";
 
 const ROWS_MAX = 200;
 const QUIET = new Set(["votes received", "transactions"]); // groups that are not shown until asked for
+const SESSIONS_NOTE = "Peers record sessions only while a page is open, so those from before this page was opened may be missing.";
 const VOTES = new Set(["round_started", "vote_changed"]);
 
 /** The view. */
@@ -29,6 +30,7 @@ export function mount(root, { model, toast }) {
       el("legend", { class: "sr" }, "Kinds"),
       GROUPS.map(([name], at) => el("label", {}, groups[at], ` ${name}`)),
     ),
+    el("p", { class: "dim gap-note" }, SESSIONS_NOTE),
     el(
       "table",
       { class: "log" },

@@ -41,8 +41,9 @@ export function mount(root, context) {
 
   slider.addEventListener("input", () => {
     const wanted_ms = Number(slider.value); // before anything renders the bar again
+    const isAtEnd = wanted_ms >= Number(slider.max);
     player.stop();
-    model.scrub(wanted_ms);
+    model.scrub(isAtEnd ? null : wanted_ms);
   });
   slider.addEventListener("keydown", (event) => {
     const step_ms = KEYS_MS[event.key];
@@ -86,7 +87,7 @@ export function mount(root, context) {
     speedIs(speed, 1);
     if (!matchMedia("(prefers-reduced-motion: reduce)").matches) player.play();
   });
-  new ResizeObserver(() => document.body.style.setProperty("--history-height", `${root.offsetHeight}px`)).observe(root);
+  new ResizeObserver(() => document.documentElement.style.setProperty("--history-height", `${root.offsetHeight}px`)).observe(root);
   setInterval(() => timeline.again(), AGAIN_MS);
   render();
 }

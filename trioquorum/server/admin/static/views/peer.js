@@ -5,6 +5,7 @@ import { zxidParts, zxidText } from "../model/state.js";
 
 const LOOKS = {
   leading: ["★", "leads"],
+  elected: ["☆", "elected"],
   following: ["●", "follows"],
   observing: ["◇", "observes"],
   looking: ["?", "looks for a leader"],
@@ -25,7 +26,8 @@ const LETTER = 6.7; // approximate width of a character of the address, in pixel
 const FIRST = 20; // pixels from the top edge to the first line of text
 const LAST = 11; // pixels from the last line to the bottom edge
 
-const lookOf = (state, matter) => LOOKS[matter?.kind] ?? LOOKS[state.role] ?? LOOKS.unknown;
+const roleOf = ({ role, serving }) => (role === "leading" && !serving ? "elected" : role);
+const lookOf = (state, matter) => LOOKS[matter?.kind] ?? LOOKS[roleOf(state)] ?? LOOKS.unknown;
 
 /**
  * The zxid to show for a peer. A peer that serves has its leader's history up to the start of the epoch. The leader

@@ -1,7 +1,6 @@
 // The path field with its completion, and the search for znodes by name or value.
 import { button, el } from "./dom.js";
 import { walk } from "../net/walk.js";
-import { asText } from "../model/bytes.js";
 import { joined, parentOf, typed, visible } from "../model/paths.js";
 import { BYTES_MAX, NODES_MAX, readValues } from "../net/subtree.js";
 
@@ -80,7 +79,7 @@ export function searchField(session, list, go, tell) {
     };
     say("…");
     try {
-      const rest = await seek(session(), wanted, add, count, mine.signal);
+      const rest = await seek(session(), wanted, (path, part) => mine === stop && add(path, part), count, mine.signal);
       say(mine.signal.aborted ? "; stopped" : rest);
     } catch (error) {
       say("; stopped");
@@ -89,12 +88,16 @@ export function searchField(session, list, go, tell) {
     if (mine === stop) halt.hidden = true;
   };
   const form = el("form", { role: "search", class: "row" }, field, where);
-  form.addEventListener("submit", (event) => {
-    event.preventDefault();
+  const search = () => {
     const wanted = field.value.trim().toLowerCase();
     if (wanted) begin(wanted);
     else end();
+  };
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    search();
   });
+  where.addEventListener("change", () => { if (!results.hidden) search(); });
   field.addEventListener("search", () => { if (!field.value) end(); });
   return { root: form, results };
 }
@@ -114,13 +117,14 @@ async function inNames(session, wanted, add, count, signal) {
   return endText(going, unread);
 }
 
-/** Search the text values, up to the node and byte limits of a subtree operation. */
+/** Search the text in all values, also in binary ones, up to the node and byte limits of a subtree operation. */
 async function inValues(session, wanted, add, count, signal) {
+  const decoder = new TextDecoder();
   let [going, bytes] = [true, 0];
   const unread = await readValues(session, (path, data) => {
     bytes += data.length;
     going = count() < NODES_MAX && bytes < BYTES_MAX;
-    const text = asText(data) ?? "";
+    const text = decoder.decode(data);
     const at = text.toLowerCase().indexOf(wanted);
     if (at >= 0) going = add(path, visible(text.slice(Math.max(0, at - BEFORE), at + wanted.length + AFTER).replace(/\s+/g, " "))) && going;
     return going;

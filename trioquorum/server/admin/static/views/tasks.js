@@ -21,6 +21,10 @@ export function mount(root, { model, feeds, book }) {
   };
   const drawn = new Map();
   const draw = () => {
+    if ([...drawn.keys()].some((id) => !model.ids().includes(id))) { // a recording has replaced the peers
+      drawn.clear();
+      trees.replaceChildren();
+    }
     for (const id of model.ids()) {
       if (!drawn.has(id)) drawn.set(id, new Tree(id, trees));
       const tree = model.link(id) === "live" ? model.tasks(id) : null;

@@ -1,7 +1,7 @@
 // The Tree tab: a real client session, so ACLs count and watches fire. It has one `TreeBrowser` for the current login,
 // and none while a recording is shown.
-import { ownAdmin } from "../net/feed.js";
 import { Login } from "../net/login.js";
+import { ownAdmin } from "../net/routes.js";
 import { Session } from "../net/session.js";
 import { ofAddress, visible } from "../model/paths.js";
 import { button, el } from "./dom.js";
@@ -83,18 +83,19 @@ class TreeTab {
     const login = new Login(token, peersInfo.local, scheme, secret);
     if (!login.maySendTo(ownAdmin())) throw new Error(NOT_PRIVATE);
     const choose = (failed) => {
-      const ids = feeds.heard().filter((id) => login.maySendTo(feeds.adminOf(id)));
+      const ids = feeds.heard().filter((id) => feeds.adminFor(id, login));
       const wanted = Number(this.#via.value);
       const others = ids.filter((each) => each !== failed);
       const isWell = (each) => model.state(each, true).serving && !model.stalenessNow(each);
       const id = ids.includes(wanted) ? wanted : others.find(isWell) ?? others[0] ?? ids[0];
-      return id === undefined ? null : [id, feeds.adminOf(id)];
+      return id === undefined ? null : [id, feeds.adminFor(id, login)];
     };
     return new Session(choose, login);
   }
 
   /** Start a session with a new login. The current session stays if a peer refuses the login. */
   async #logIn(scheme, secret) {
+    await this.#context.feeds.checkAddress();
     const session = this.#connect(scheme, secret);
     try {
       await session.connected();

@@ -50,12 +50,12 @@ export class TreeBrowser {
     const toast = (text) => { if (!this.#isClosed) page.toast(text); };
     const ask = async (question) => {
       await session.connected();
-      const others = feeds.heard().filter((id) => id !== session.peer).map((id) => feeds.adminOf(id));
-      return askPastOfAll(session.admin, others.filter((admin) => session.login.maySendTo(admin)), session.login, question);
+      const others = feeds.heard().filter((id) => id !== session.peer).map((id) => feeds.adminFor(id, session.login));
+      return askPastOfAll(session.admin, others.filter(Boolean), session.login, question);
     };
     const options = () => {
       const hosts = model.members.filter(({ client }) => client?.startsWith("tcp:")).map(addressOf);
-      return hosts.length ? ["--ensemble", hosts.join(",")] : ["--admin", session.admin];
+      return hosts.length ? ["--ensemble", hosts.join(",")] : ["--admin", session.admin.replace(/\/peers\/\d+$/, "")];
     };
     const changed = (path) => {
       this.#node.refresh(path);
