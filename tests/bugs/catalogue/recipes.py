@@ -7,10 +7,16 @@ from tests.bugs.planting import Bug, edit, prepend
 from tests.client import fault_scenarios
 from tests.client.ownership_model import Program, shorten_waits
 from trioquorum.client import blocking
+from trioquorum.client.recovery import Recovery
 from trioquorum.testing import ZooKeeper
 
 OVERLAP = "a holder stops before the next one begins"
 OVERWRITE = "only the holder of a lock acts on it"
+
+
+def fail_interrupted_calls(patch):
+    """Make every interrupted call fail, as a write does on ZooKeeper's servers. The recipes must then repeat it."""
+    patch.setattr(Recovery, "hold", lambda *_: False)
 
 
 def scenario(name, **options):
@@ -79,8 +85,8 @@ znode_of_a_lost_reply_is_forgotten = Bug(prepend("client.recipes.retry:_find", "
 
 failed_delete_is_not_retried = Bug(
     prepend("client.recipes.retry:remove", "try: return await client.delete(path)", "except Exception: return"),
-    scenario("lock"),
-    scenario("members"),
+    scenario("lock", prepare=fail_interrupted_calls),
+    scenario("members", prepare=fail_interrupted_calls),
 )
 
 cancelled_call_leaves_its_znode = Bug(prepend("client.recipes.retry:remove_by_prefix", "return"), scenario("lock"))
