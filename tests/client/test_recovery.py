@@ -2,14 +2,17 @@
 
 import logging
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
 
+from tests.simulator.kit import events_of
 from trioquorum.client import Acl, BadVersionError, ConnectionLoss, RequestFailed, TransactionFailed
 from trioquorum.client.recipes import Lock
 from trioquorum.client.settling import Failure
 from trioquorum.config import Settings
+from trioquorum.events import ReadOnlyBegan
 from trioquorum.limits import Limits
 from trioquorum.testing import open_ensemble
 from trioquorum.wire.records import Perm
@@ -117,6 +120,56 @@ async def test_write_under_a_lock_returns_its_result(autojump_clock, lost):
         assert outage.results[0] == ("/a", await client.exists("/a"))
         assert [f"/{name}" for name in await client.get_children("/") if "job" in name] == outage.results[1:]
         assert not handle.lost
+
+
+@pytest.mark.parametrize("lost", ["requests", "replies"])
+async def test_transaction_that_is_applied_in_slices_returns_its_results(autojump_clock, lost):
+    async with serving(limits=Limits(slice_write_nodes=10)) as ensemble, ensemble.client() as client:
+        batch = client.transaction().create("/a")
+        for _ in range(900):
+            batch.set("/a", b"")
+        async with losing(ensemble, lost) as outage:
+            await outage.start(batch.commit())
+        assert [stat.version for stat in outage.results[0][1:]] == list(range(1, 901))
+        assert (await client.exists("/a")).version == 900
+
+
+@pytest.mark.parametrize("lost", ["requests", "replies"])
+@pytest.mark.parametrize("survivor", [1, 2])
+async def test_server_that_a_tie_breaker_lets_lead_alone_reports_outcomes(autojump_clock, survivor, lost):
+    async def may_lead(peer):
+        await trio.lowlevel.checkpoint()
+        return peer == survivor
+
+    async with open_ensemble(
+        MemoryNetwork(), peers=2, settings=Settings(oracle_path="oracle"), start=False
+    ) as ensemble:
+        for peer in ensemble.peers.values():
+            peer.oracle = partial(may_lead, peer.id)
+        await ensemble.start()
+        await ensemble.wait_serving()
+        async with ensemble.client(3 - survivor, survivor, session_timeout_ms=40_000) as client:
+            async with losing(ensemble, lost) as outage:
+                await outage.start(client.create("/job-", sequence=True))
+                await ensemble.crash(3 - survivor)
+            assert [f"/{name}" for name in await client.get_children("/") if "job" in name] == outage.results
+
+
+async def test_write_waits_for_the_quorum_beside_a_read_only_server(autojump_clock):
+    async with (
+        serving(settings=Settings(read_only_enabled=True)) as ensemble,
+        ensemble.client(1, read_only=True, session_timeout_ms=40_000) as client,
+    ):
+        async with trio.open_nursery() as nursery:
+            outage = Outage(ensemble, nursery)
+            outage.lose("replies")
+            await outage.start(client.create("/job-", sequence=True))
+            await ensemble.crash(2, 3)
+            outage.reconnect()
+            await trio.sleep(15)
+            assert events_of(ensemble, ReadOnlyBegan, 1)
+            await ensemble.start(2)
+        assert [f"/{name}" for name in await client.get_children("/") if "job" in name] == outage.results
 
 
 async def test_full_pipeline_is_recovered_across_the_wrap_around_of_xids(autojump_clock):

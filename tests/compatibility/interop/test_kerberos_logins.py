@@ -19,6 +19,7 @@ import pytest
 from anyio.abc import ByteStream
 
 from tests.client.kit import BACKENDS
+from tests.compatibility.interop.interrupted import WRITES, interrupt_writes
 from tests.compatibility.interop.kdc import CLIENT, LOCALHOST, REALM, TRUSTED, call, needs_kdc
 from tests.kit.command_line import run
 from tests.kit.launcher import (
@@ -324,6 +325,14 @@ def test_failover_needs_no_kdc(servers, kdc):
         assert not handle.lost, "too slow"
         assert dialer.server.host != f"zk{killed}.test"
         assert {each.host for each in dialer.dials} == {f"zk{i}.test" for i in servers.ids}
+
+
+def test_interrupted_writes_are_recovered(servers, request):
+    server = servers.followers()[0]
+    with open_client(servers.host(server)) as client:
+        client.set_hosts(servers.hosts)
+        failed = interrupt_writes(servers, client, server, are_forwarded=True)
+    assert failed == (WRITES if "java" in request.node.name else 0)
 
 
 # Principals and keytabs
