@@ -22,8 +22,10 @@ JAVA: Final = "ZooKeeper"
 ROUNDS_MIN: Final = 3
 ROUND_TRIP_TOLERANCE: Final = 0.2
 """The relative difference that a measured round trip may have from that of its workload."""
-START_UP_FIGURES: Final = frozenset({"restart_s", "replay_s", "start of all → first write, s"})
-"""The published figures in which the only measured JVMs are starting, and which are exempt from the warm-up rule."""
+START_UP_FIGURES: Final = frozenset(
+    {"restart_s", "replay_s", "start of all → first write, s", "library_failed_calls", "library_duplicates"}
+)
+"""The published figures that are exempt from the warm-up rule, because they measure starting JVMs, or are counts."""
 
 
 class Series(msgspec.Struct, omit_defaults=True):

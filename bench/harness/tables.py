@@ -58,7 +58,7 @@ _CLIENTS: Final = ("failover-clients", "failover-clients")
 _DISCONNECTED: Final = (*_CLIENTS, "stop_disconnected_percent")
 _LEADER_PERCENT: Final = 100 / 3
 """The share of the failover benchmark's clients that use the leader."""
-_COUNTS: Final = ("_disconnects", "_failed_calls", "locks_lost")
+_COUNTS: Final = ("_disconnects", "_failed_calls", "_duplicates", "locks_lost")
 """The endings of the names of figures that are counts."""
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
 _CORES: Final = {
@@ -146,6 +146,14 @@ TABLES: Final = {
             "the leader is killed: failed calls": (*_CLIENTS, "kill_failed_calls"),
         },
         (*SERVERS, "etcd"),
+    ),
+    "failover-calls": Table(
+        "12 writers; the leader and a follower are killed",
+        {
+            "failed calls": ("failover-calls", "failover-calls", "library_failed_calls"),
+            "writes that were applied twice": ("failover-calls", "failover-calls", "library_duplicates"),
+        },
+        (PURE, JAVA, "etcd"),
     ),
     "silent-failover": Table(
         "after the leader freezes",
