@@ -27,7 +27,7 @@ def repeat_while_busy():
 def step(client):
     with _INJECTING:  # Only one of an example's threads fails.
         if CONNECTION_LOSS.exists():
-            with _breaking_connections():
+            with _breaking_connections(client):
                 while True:
                     client.exists("/")
         _finish_step(client)
@@ -35,7 +35,7 @@ def step(client):
 
 async def async_step(client):
     if CONNECTION_LOSS.exists():
-        with _breaking_connections():
+        with _breaking_connections(client):
             while True:
                 await client.exists("/")
     _finish_step(client)
@@ -51,9 +51,13 @@ def _finish_step(client):
 
 
 @contextmanager
-def _breaking_connections():
-    """Break this process's TCP connections repeatedly, until that fails a request of the block."""
-    has_failed = threading.Event()
+def _breaking_connections(client):
+    """Break this process's TCP connections repeatedly, until that fails a request of the block.
+
+    The client recovers no calls meanwhile, so they fail as they do in a long outage, but without the loss of a lock.
+    """
+    has_failed, core = threading.Event(), getattr(client, "_client", client).shared_session.core
+    core.recovers = False
 
     def break_connections():
         while not has_failed.wait(0.2):
@@ -69,4 +73,5 @@ def _breaking_connections():
         CONNECTION_LOSS.unlink(missing_ok=True)
         raise
     finally:
+        core.recovers = True
         has_failed.set()

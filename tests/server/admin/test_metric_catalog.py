@@ -1,6 +1,7 @@
 """The catalog declares exactly the metrics that servers report, and both formats follow its types."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from trio.testing import memory_stream_pair
 from tests.kit.frame_client import Raw
 from tests.server.admin.scene import HOST, answer_of
 from trioquorum import events
+from trioquorum.client import Acl, ConnectionLoss, Perm
 from trioquorum.server.admin.metrics_text import prometheus
 from trioquorum.server.admin.server import Admin
 from trioquorum.server.admin.settings import AdminSettings
@@ -159,3 +161,32 @@ def test_every_event_metric_is_updated_by_some_event():
 def test_undeclared_metric_is_not_rendered(render, value):
     with pytest.raises(KeyError, match="undeclared_count"):
         render({"undeclared_count": value})
+
+
+async def test_interrupted_writes_are_counted_by_outcome(autojump_clock):
+    admins = []
+
+    async def serve_with_admin(config, bus, env):
+        admins.append(admin := Admin(config, bus, AdminSettings(host="127.0.0.1", port=8081), env))
+        await serve(config, bus, admin.watched(env))
+
+    async def write(path):
+        with suppress(ConnectionLoss):
+            await client.set(path, b"")
+
+    async with open_ensemble(network := MemoryNetwork(), peers=1, start=False) as ensemble:
+        ensemble.peers[1].serve = serve_with_admin
+        await ensemble.start()
+        async with ensemble.client() as client, trio.open_nursery() as nursery:
+            await client.create("/unreadable", acl=[Acl(Perm.WRITE, "world", "anyone")])
+            network.cut_one_way("peer1", "client")
+            for path in ("/unreadable", "/", "/"):
+                nursery.start_soon(write, path)
+            await trio.sleep(0.1)
+            network.cut_one_way("client", "peer1")
+            nursery.start_soon(write, "/")
+            await trio.sleep(0.1)
+            network.break_links("client", "peer1")
+            network.heal_all()
+        counts = re.findall(r'trioquorum_interrupted_writes{outcome="(\w+)"} (\d+)', await read_metrics(admins[0]))
+    assert dict(counts) == {"recovered": "2", "resent": "1", "unknown": "1"}

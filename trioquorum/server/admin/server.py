@@ -184,6 +184,8 @@ class Admin:
         if state.clients is not None:
             stats = state.clients.stats
             own |= {} if stats.certificates is None else stats.certificates.collect_metrics()
+            for outcome, count in stats.interrupted_writes.items():
+                own[f'trioquorum_interrupted_writes{{outcome="{outcome}"}}'] = count
             own |= {f'trioquorum_voter_unreached{{peer="{sid}"}}': 1 for sid in stats.unreached}
             own |= {f'trioquorum_slow_link_ms{{peer="{sid}"}}': ms for sid, ms in sorted(stats.slow_links.items())}
             own |= {f"trioquorum_refusing{{{each.labels()}}}": 1 for each in state.clients.metrics.refusals.current()}

@@ -174,6 +174,11 @@ CATALOG: Final = EVENT_METRICS | {
     "trioquorum_certificate_reload_errors": Metric(GAUGE, "Reasons why changed TLS files cannot be loaded"),
     "trioquorum_epoch": Metric(GAUGE, "The current epoch"),
     "trioquorum_feed_events": Metric(COUNTER, "Events published to the web page"),
+    "trioquorum_interrupted_writes": Metric(
+        COUNTER,
+        "Writes of broken connections that trioquorum's clients asked about. The label `outcome` is `recovered`"
+        " (executed before), `resent` (never executed, so the client may send it again) or `unknown`",
+    ),
     "trioquorum_leader": Metric(GAUGE, "The leader's id"),
     "trioquorum_page_frames_dropped": Metric(COUNTER, "Messages dropped because a web page read too slowly"),
     "trioquorum_pages": Metric(GAUGE, "Connected web pages"),
