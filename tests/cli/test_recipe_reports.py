@@ -210,7 +210,8 @@ def test_queue_shows_each_state(site):
         queue.put(b"oldest", priority=200)
         queue.put_all(b"job %d" % number for number in range(2 * LISTED_MAX))
         totals, *jobs = site.read("queue", "/jobs")
-        text, everything = site.run("queue", "/jobs").stdout, site.read("queue", "/jobs", "--all")[1:]
+        text = site.run("queue", "/jobs").stdout
+    (oldest,) = (name for name in site.client.get_children("/jobs/entries") if name.startswith("entry-200-"))
     assert [totals[state]["count"] for state in ("waiting", "running", "dead")] == [2 * LISTED_MAX + 1, 1, 2]
     assert [(it["state"], it["data"], it["deliveries"]) for it in jobs] == [
         *(("waiting", f"job {number}", 0) for number in range(LISTED_MAX)),
@@ -218,11 +219,22 @@ def test_queue_shows_each_state(site):
         ("dead", "second", 1),
         ("dead", "first", 1),
     ]
-    assert totals["waiting"]["oldest_ms"] == next(it["since_ms"] for it in everything if it["data"] == "oldest")
+    assert totals["waiting"]["oldest_ms"] == site.client.exists(f"/jobs/entries/{oldest}").ctime
     assert totals["dead"]["oldest_ms"] == jobs[-1]["since_ms"]
-    assert f"... and {LISTED_MAX + 1} more" in text
+    assert f"... and {LISTED_MAX + 1} more\n" in text
     assert re.search(r"1 running, the oldest for \d+ s\n.*\n  127\.0\.0\.1:\d+ +\d+ s +1 +taken\n", text)
     assert re.search(r"\n  0 +\d+ s +1 +first +ValueError: broken\n", text)
+
+
+@on_one_server
+def test_json_lists_all_running_and_dead_jobs(site):
+    count = LISTED_MAX + 1
+    queue = site.bury(*[b"dead"] * count)
+    queue.put_all([b"running"] * count)
+    for _ in range(count):
+        site.stack.enter_context(queue.taken())
+    assert site.run("queue", "/jobs").stdout.count("... and 1 more; --json lists them") == 2
+    assert [it["state"] for it in site.read("queue", "/jobs")[1:]] == ["running"] * count + ["dead"] * count
 
 
 @on_one_server

@@ -50,18 +50,16 @@ def queue(
     discard: Annotated[
         str | None, typer.Option(metavar="LETTER", help="Delete the dead letter with this number, or `all`.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help=f"List every job, not {LISTED_MAX} of each state.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON: the totals, and then one job per line.")] = False,
 ) -> None:
     """Show the waiting, running and dead jobs of a queue, or put back or discard dead letters.
 
-    The lists begin with the next waiting job, the longest running job, and the latest dead letter. An age counts from
-    when the job was put, taken or set aside. Exits with 3 if a job could not be read.
+    It lists the next 20 waiting jobs, the 20 longest running jobs, and the latest 20 dead letters. --json lists all
+    running and dead jobs. An age counts from when the job was put, taken or set aside. Exits with 3 if a job could not
+    be read.
     """
-    if sum((put_back is not None, discard is not None, everything)) > 1:
-        exit_with(
-            Exit.CONFIG, "specify only one of --put-back, --discard and --all; `--put-back all` takes every dead letter"
-        )
+    if put_back is not None and discard is not None:
+        exit_with(Exit.CONFIG, "specify only one of --put-back and --discard")
     if (chosen := put_back or discard) is not None:
         count = run_in_session(options, path, partial(_resolve_letters, path, chosen, is_put_back=bool(put_back)))
         if as_json:
@@ -69,13 +67,13 @@ def queue(
         else:
             print_text(f"{'put back' if put_back else 'discarded'} {counted(count, 'dead letter', grouped=True)}")
         return
-    listed_max = sys.maxsize if everything else LISTED_MAX
-    lists, unreadable = run_in_session(options, path, partial(read_queue, path=path, listed_max=listed_max))
+    read = partial(read_queue, path=path, waiting_max=LISTED_MAX, others_max=sys.maxsize if as_json else LISTED_MAX)
+    lists, unreadable = run_in_session(options, path, read)
     add_addresses(options, lists["running"].jobs)
     if as_json:
         _print_as_json(path, lists)
     else:
-        typer.echo("\n".join(line for state, jobs in lists.items() for line in _format_list(state, jobs, listed_max)))
+        typer.echo("\n".join(line for state, jobs in lists.items() for line in _format_list(state, jobs)))
     exit_if_unreadable(unreadable)
 
 
@@ -124,13 +122,13 @@ def _print_as_json(path: str, lists: dict[State, JobList]) -> None:
         print_json(fields | number | data)
 
 
-def _format_list(state: State, jobs: JobList, listed_max: int) -> Iterator[str]:
+def _format_list(state: State, jobs: JobList) -> Iterator[str]:
     oldest = "" if jobs.oldest_ms is None else f", the oldest for {_format_age(jobs.oldest_ms)}"
     yield f"{jobs.count:,} {state}{oldest}"
     if rows := list(map(_describe_job, jobs.jobs)):
         yield from (f"  {line}" for line in align_columns([list(rows[0]), *(list(row.values()) for row in rows)]))
-    if jobs.count > listed_max:
-        yield f"  ... and {jobs.count - len(rows):,} more; --all lists them"
+    if jobs.count > LISTED_MAX:
+        yield f"  ... and {jobs.count - len(rows):,} more{'' if state == 'waiting' else '; --json lists them'}"
 
 
 def _describe_job(job: Job) -> dict[str, str]:

@@ -60,10 +60,12 @@ async def list_folders(client: Client, path: str) -> list[str]:
     return folders
 
 
-async def read_queue(client: Client, path: str, listed_max: int) -> tuple[dict[State, JobList], list[str]]:
+async def read_queue(
+    client: Client, path: str, waiting_max: int, others_max: int
+) -> tuple[dict[State, JobList], list[str]]:
     """Return the jobs by state, and the paths that could not be read.
 
-    Each list has at most ``listed_max`` jobs: the next waiting, the longest running, and the latest dead ones.
+    The lists have the next ``waiting_max`` waiting jobs, and the ``others_max`` longest running and latest dead ones.
     """
     folders, reader = await list_folders(client, path), BatchedReader(client)
     entries, taken, letters = [await client.get_children(f"{path}/{it}") if it in folders else [] for it in FOLDERS]
@@ -85,7 +87,7 @@ async def read_queue(client: Client, path: str, listed_max: int) -> tuple[dict[S
         return jobs
 
     async def read_list(state: State, folder: str, names: list[str], order: Callable[..., list[_Key]]) -> JobList:
-        keys = list(map(sort_key, names))
+        keys, listed_max = list(map(sort_key, names)), waiting_max if state == "waiting" else others_max
         jobs = await read_jobs(state, folder, [key[2] for key in order(listed_max, keys)])
         # Consumers may finish the oldest jobs before they are read, so there are several candidates.
         oldest = await read_jobs(state, folder, [key[2] for key in nsmallest(OLDEST_READS, keys, key=_arrival)])
@@ -95,7 +97,7 @@ async def read_queue(client: Client, path: str, listed_max: int) -> tuple[dict[S
     stats = {znode.rpartition("/")[2]: stat for znode, (_, stat) in claims.items()}
     running = [name for name in claimed if name in stats or f"{path}/taken/{name}" in reader.unreadable]
     running.sort(key=lambda name: (stats[name].czxid if name in stats else 0, name))
-    jobs = await read_jobs("running", "entries", running[:listed_max])
+    jobs = await read_jobs("running", "entries", running[:others_max])
     for job in jobs:
         claim = stats.get(job.znode.rpartition("/")[2])
         job.since_ms = None if claim is None else claim.ctime
