@@ -310,6 +310,46 @@ async def test_held_call_fails_before_its_caller_can_be_replaced(autojump_clock,
         assert waited_s == pytest.approx(30) if owns == "nothing" else 7 < waited_s <= 9.5
 
 
+@pytest.mark.parametrize(("call", "period_s"), [("get", 0.5), ("set", 4.3)])
+async def test_replies_of_a_partitioned_follower_do_not_prolong_a_held_call(autojump_clock, call, period_s):
+    async def work():
+        while True:
+            await (owner.get("/mine") if call == "get" else owner.set("/mine", b""))
+            await trio.sleep(period_s)
+
+    async def partition():
+        await trio.sleep(5.2)
+        for peer in others:
+            ensemble.network.cut("owner", f"peer{peer}")
+            ensemble.network.cut(f"peer{follower}", f"peer{peer}")
+
+    async with serving() as ensemble:
+        follower, *others = choose_servers(ensemble, "follower")
+        async with (
+            ensemble.client(follower, *others, node="owner") as owner,
+            ensemble.client(*others) as successor,
+            trio.open_nursery() as nursery,
+        ):
+            await owner.create("/mine", ephemeral=True)
+            nursery.start_soon(partition)
+            with pytest.raises(ConnectionLoss, match=Failure.TOO_LATE.value):
+                await work()
+            assert await successor.exists("/mine")
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_write_of_an_idle_ephemeral_owner_survives_a_crash(autojump_clock, role):
+    async with serving() as ensemble:
+        servers = choose_servers(ensemble, role)
+        async with ensemble.client(*servers) as client:
+            await client.create("/mine", ephemeral=True)
+            await trio.sleep(20)
+            async with losing(ensemble, "replies") as outage:
+                await outage.start(client.set("/mine", b"1"))
+                await ensemble.crash(servers[0])
+            assert outage.results[0].version == 1
+
+
 async def test_write_is_not_sent_in_the_next_session(autojump_clock):
     async with serving() as ensemble, ensemble.client(request_timeout_ms=60_000, renew=True) as client:
         async with losing(ensemble, "requests") as outage:
