@@ -118,6 +118,22 @@ def test_edit_survives_the_server_behind_the_address(each_browser, tmp_path, sta
     assert tab.problems == []
 
 
+def test_session_prefers_the_server_behind_the_address_where_ip_acls_apply(each_browser, tmp_path, stack):
+    tab, site = each_browser, Site(tmp_path, stack, "tunnel")
+    stack.callback(tab.open, "about:blank")
+    site.tunnel_to(2)
+    with site.client(2) as ann:
+        ann.create("/local", b"value", acl=[Acl(Perm.ALL, "ip", "127.0.0.1")])
+    tab.open(f"{site.url}/#token={TOKEN}")
+    tab.wait_for(SERVING, lambda peers: peers == [1, 2, 3])
+    tab.wait_for_text("#health", says(r"all 3 peers are serving clients\. $"))
+    tab.click("#tab-tree")
+    log_in(tab, "bob:other")
+    assert "at peer 2" in tab.wait_for_text(".at-session", says("at peer"))
+    tab.click('.label[data-path="/local"]')
+    tab.wait_for("document.querySelector('.data')?.value === 'value'")
+
+
 def test_page_says_why_a_server_without_a_token_cannot_relay(each_browser, tmp_path, stack):
     tab, site = each_browser, Site(tmp_path, stack, "tunnel", token="")
     stack.callback(tab.open, "about:blank")

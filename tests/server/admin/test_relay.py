@@ -174,6 +174,8 @@ async def test_https_member_is_verified_and_sees_no_certificate(stack, tmp_path)
         ("192.0.2.7", {}, "192.0.2.7", "192.0.2.7"),
         ("127.0.0.1", {"x-forwarded-for": "192.0.2.7"}, "192.0.2.7/via/proxy", UNKNOWN_IP),
         ("10.0.0.9", {"x-forwarded-for": "127.0.0.1"}, "127.0.0.1/via/10.0.0.9", "10.0.0.9"),
+        ("10.0.0.9", {"via": "1.1 trioquorum.example.org"}, "10.0.0.9", "10.0.0.9"),
+        ("10.0.0.9", {"via": f"{access.RELAY_VIA}, 1.1 gateway"}, "10.0.0.9/via/proxy", UNKNOWN_IP),
         ("fd00::9", {"x-forwarded-for": "fe80::1%<b>, <i>"}, "[fe80::1]/via/[fd00::9]", "fd00::9"),
         ("10.0.0.1", {"via": access.RELAY_VIA, "x-forwarded-for": "::1"}, "[::1]/via/10.0.0.1/via/proxy", UNKNOWN_IP),
     ],

@@ -46,7 +46,7 @@ CLAIMED_HOPS_MAX: Final = 3
 
 def is_relayed(head: Head) -> bool:
     """Return whether another member has relayed the request."""
-    return RELAY_VIA in head.headers.get("via", "")
+    return RELAY_VIA in (hop.strip() for hop in head.headers.get("via", "").split(","))
 
 
 def client_ip(head: Head, settings: AdminSettings, source_ip: str, local_ip: str) -> str:

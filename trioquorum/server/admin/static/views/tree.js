@@ -84,6 +84,7 @@ class TreeTab {
     if (!login.maySendTo(ownAdmin())) throw new Error(NOT_PRIVATE);
     const choose = (failed) => {
       const ids = feeds.heard().filter((id) => feeds.adminFor(id, login));
+      ids.sort((a, b) => feeds.isRelayed(a) - feeds.isRelayed(b)); // A relayed session matches no `ip` ACL of the user.
       const wanted = Number(this.#via.value);
       const others = ids.filter((each) => each !== failed);
       const isWell = (each) => model.state(each, true).serving && !model.stalenessNow(each);
