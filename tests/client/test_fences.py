@@ -10,7 +10,6 @@ from uuid import uuid4
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from tests.client.servers import place as place
 from tests.kit.launcher import WITHIN_S
@@ -294,7 +293,7 @@ def test_create2_under_a_lock_returns_the_stat_of_the_new_znode(place):
 
 
 @pytest.mark.parametrize("meanwhile", ["set", "delete"])
-async def test_create2_completes_a_reply_without_a_stat(meanwhile, monkeypatch, autojump_clock):
+async def test_create2_returns_the_true_stat_if_a_multi_would_not(meanwhile, monkeypatch, autojump_clock):
     """The server answers as ZooKeeper 3.8 does, and another client changes the znode before the holder can read it."""
 
     async def interfere():
@@ -304,13 +303,22 @@ async def test_create2_completes_a_reply_without_a_stat(meanwhile, monkeypatch, 
         await (other.set("/new", b"longer") if meanwhile == "set" else other.delete("/new"))
 
     monkeypatch.setattr("trioquorum.server.pipeline.service._CREATE2_HEADER", b"absent from the request")
+    monkeypatch.setattr("trioquorum.wire.renewal.RENEWED", b"absent from the reply")
     stats = []
     async with two_clients() as (holder, other, network), trio.open_nursery() as nursery, recipes.Lock(holder, "/lock"):
         network.delay("holder", "peer1", 0.1)
         nursery.start_soon(interfere)
-        path, stat = await holder.create2("/new", b"data", ephemeral=True)
-    expected = stats[0] if meanwhile == "set" else replace(stats[0], ctime=0, mtime=0)
-    assert (path, stat) == ("/new", expected)
+        created = await holder.create2("/new", b"data", ephemeral=True)
+    assert created == ("/new", stats[0])
+
+
+async def test_create2_invents_no_stat_after_a_move_to_zookeeper(monkeypatch, autojump_clock):
+    async with two_clients() as (holder, other, _), recipes.Lock(holder, "/lock"):
+        await holder.create2("/before")
+        monkeypatch.setattr("trioquorum.server.pipeline.service._CREATE2_HEADER", b"absent from the request")
+        with pytest.raises(ConnectionLoss, match="/during: the znode was created"):
+            await holder.create2("/during")
+        assert await holder.create2("/after") == ("/after", await other.exists("/after"))
 
 
 @pytest.mark.realtime
