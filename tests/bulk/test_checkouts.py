@@ -51,6 +51,31 @@ def test_missing_submodule_is_refused(scene, top, tmp_path, leftover):
     check_refusal(scene, top, tmp_path / "job/config", "git submodule update")
 
 
+@needs_git
+@pytest.mark.parametrize(
+    ("patterns", "option"),
+    [
+        (["--cone", "--sparse-index", "config/kept"], "--exclude /flags"),
+        (["--no-cone", "/*", "!/config/flags/a%3Ab"], "--exclude /flags/a:b"),
+        (["--no-cone", "/*", "!/config/flags/.value"], "--exclude /flags"),
+        (["--no-cone", "/config/", "!.notes"], None),
+    ],
+)
+def test_sparse_checkout_does_not_prune_the_omitted_files(scene, top, tmp_path, patterns, option):
+    names = ("config/kept/a", "config/flags/a%3Ab", "config/flags/c", "config/flags/.value", "config/.notes", "other/a")
+    folder = commit(tmp_path, dict.fromkeys(names, b"1")) / "config"
+    expect(scene.run("deploy", folder, top))
+    before = values(scene, top)
+    git(tmp_path, "update-index", "--skip-worktree", "config/kept/a")  # This file stays in the work tree.
+    git(tmp_path, "sparse-checkout", "set", *patterns)
+    if option:
+        refusal = expect(scene.run("deploy", folder, top, "--prune"), 2, "git sparse-checkout disable").stderr
+        assert shlex.split(re.search("(--exclude .*) leaves", refusal)[1]) == option.split()
+    expect(scene.run("deploy", folder, top, "--prune", *(option or "").split()))
+    expect(scene.run("deploy", folder, top))
+    assert values(scene, top) == before
+
+
 @pytest.mark.parametrize("name", ["a/[x] y", "a/.value"])
 @pytest.mark.parametrize("newline", [b"\n", b"\r\n"])
 def test_lfs_pointer_is_refused(scene, top, tmp_path, name, newline):
