@@ -48,6 +48,28 @@ def test_value_is_printed_only_if_world_can_read_it(scene, tmp_path, parent, own
     assert ("value-" in expect(scene.run("deploy", folder, top, "--prune", "--json", *login)).output) == is_public
 
 
+@pytest.mark.parametrize("later", ["kept", "deleted", "replaced"])
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_past_value_is_hidden_if_it_was_restricted_since(scene, tmp_path, is_restricted, later):
+    top = scene.new_path()
+
+    async def build(client):
+        await client.create(f"{top}/key", b"value-old", parents=True)
+        then = client.last_zxid
+        if is_restricted:
+            await client.set_acl(f"{top}/key", PRIVATE)
+        if later != "kept":
+            await client.delete(f"{top}/key")
+        if later == "replaced":
+            await client.create(f"{top}/key")
+        return then
+
+    words = ["diff", top, f"file:{fill(tmp_path, {'key': b''})}", "--at", hex(scene.use(build))]
+    words += ["--data-dir", scene.directory]
+    assert ("value-old" in expect(scene.run(*words), 9, "/key").output) != is_restricted
+    expect(scene.run(*words, "--show-secrets"), 9, "value-old")
+
+
 def test_secret_is_hidden_on_either_side_and_has_no_digest(scene, tmp_path):
     top, login = scene.new_path(), ["--auth-file", fill(tmp_path, {"login": b"digest:ann:secret"}) / "login"]
     scene.use(lambda client: client.create(f"{top}/open", b"value-open", parents=True))
