@@ -17,6 +17,7 @@ from trioquorum.bulk.consistent_read import ReadOptions
 from trioquorum.bulk.executor import ConcurrentModification, execute_plan
 from trioquorum.bulk.export_format import decode_export
 from trioquorum.bulk.operations import plan_copy, read_originals
+from trioquorum.bulk.reads import read_subtree
 from trioquorum.bulk.types import Caller
 from trioquorum.cli import app
 from trioquorum.cli.request_errors import explain_error
@@ -370,7 +371,7 @@ def test_page_refuses_too_many_znodes_before_it_reads_them(scene, top, monkeypat
     for number in range(4):
         scene.use(lambda client, number=number: client.create(f"{top}/{number}"))
     reads, module = [], "acl.read_subtree" if action == "acl" else "operations.read_consistently"
-    read = operations.read_subtree if action == "acl" else operations.read_consistently
+    read = read_subtree if action == "acl" else operations.read_consistently
 
     def record_read(client, path, *arguments, **options):
         reads.append(path)

@@ -19,6 +19,7 @@ OTHER_ARGUMENTS = {
     "random": Random(0),
     "address": Address("memory", "peer2"),
     "frame_bytes_max": 100,
+    "interceptor": None,
 }
 METHODS = {
     name: inspect.signature(method).parameters

@@ -12,8 +12,15 @@ NOT_APPLICABLE = "not applicable:"
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport():
-    return _fail_if_skipped((yield))
+def pytest_runtest_makereport(call):
+    report = yield
+    cause = call.excinfo.value.__context__ if call.excinfo else None
+    if report.skipped and isinstance(report.longrepr, tuple) and isinstance(cause, BaseExceptionGroup):
+        # pytest-trio replaces a skip inside a nursery with one that has no reason.
+        while isinstance(cause, BaseExceptionGroup):
+            cause = cause.exceptions[0]
+        report.longrepr = (*report.longrepr[:2], f"Skipped: {cause}")
+    return _fail_if_skipped(report)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
