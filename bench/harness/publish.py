@@ -51,7 +51,7 @@ RUNS: Final = {
     "crowded": f"{_BENCH} production --crowded --plain CHECKOUT --rounds 5 --seconds 1 --warm-up-s 70 get set locks",
     "failover": f"{_COMPARE} --rounds 3 failover",
     "failover-clients": f"{_BENCH} failover-clients --plain CHECKOUT --rounds 3",
-    "failover-calls": "python -m bench failover-calls --rounds 5",
+    "failover-calls": "python -m bench failover-calls --rounds 3",
     "silent-failover": f"{_BENCH} silent-failover --plain CHECKOUT --rounds 3",
     "memory": f"{_BENCH} memory",
     "million": f"{_COMPARE} --rounds 3 data",
