@@ -7,6 +7,8 @@ from types import FunctionType, ModuleType
 
 import trio
 
+from trioquorum.server.storage.results import SessionResults
+
 _HARNESS = ("tests.", "_pytest", "pytest", "logging", "trioquorum.testing", "trioquorum.server.storage.memory_disk")
 _HARNESS_CLASSES = ("MemoryNetwork", "Runner")
 
@@ -44,6 +46,8 @@ def _is_boundary(found):
     kind = type(found)
     if issubclass(kind, type):
         return not _is_product(str(found.__module__))
+    if kind is SessionResults:  # They grow until they reach their bound, which ``test_outcomes.py`` checks.
+        return True
     return kind is ModuleType or str(kind.__module__).startswith(_HARNESS) or kind.__name__ in _HARNESS_CLASSES
 
 
