@@ -272,11 +272,12 @@ def test_search_by_value(tree: Watched, client: Any) -> None:
     page.select_option("#find-in", "values")
     page.fill("#find", "needle")
     page.keyboard.press("Enter")
-    expect(page.locator(".results")).to_contain_text("1 found")
-    expect(page.locator(".found li")).to_contain_text("/shop/long")
-    expect(page.locator(".found .part")).to_contain_text("x The Needle y")
+    expect(page.locator(".results")).to_contain_text("2 found")
+    expect(page.locator(".found li", has_text="/shop/no-text")).to_have_count(1)
+    found = page.locator(".found li", has_text="/shop/long")
+    expect(found.locator(".part")).to_contain_text("x The Needle y")
     expect(page.get_by_role("button", name="Stop the search")).to_be_hidden()
-    page.locator(".found button").click()
+    found.locator("button").click()
     expect(page.locator(".znode h2")).to_have_text("/shop/long")
 
 

@@ -139,8 +139,9 @@ def test_set_does_not_deny_its_change(relay, witness, tmp_path):
     value = b"x" * (LARGE_VALUE_BYTES + 1)
     (tmp_path / "value").write_bytes(value)
     result = relay.interrupt(partial(run_command, relay, "set", PATH, "--file", tmp_path / "value"), value[:100])
-    assert f"check whether {PATH} changed" in result.stderr
-    assert witness.get(PATH)[0] == value
+    assert (result.returncode, result.stderr) == (0, "")
+    data, stat = witness.get(PATH)
+    assert (data == value, stat.version) == (True, 1)
 
 
 def test_import_recognizes_its_change(relay, witness, tmp_path):
