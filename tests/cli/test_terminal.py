@@ -86,7 +86,7 @@ def test_znode_commands_in_real_terminal(terminal):
 
 
 def test_help_fits_80_columns_without_truncation(terminal):
-    terminal.type("clear; trioquorum --help | tail -n +9 | head -40")
+    terminal.type("clear; trioquorum --help | tail -n +9 | head -42")
     screen = terminal.until("  tasks")
     commands = screen[screen.index("\nRun servers:") :].splitlines()
     assert commands[2].startswith("  serve ")
