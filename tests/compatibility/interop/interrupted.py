@@ -1,11 +1,22 @@
 """Interrupts the writes of a blocking client by killing its server, in an ensemble of real processes."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from tests.kit.launcher import WITHIN_S, wait_until
 from trioquorum.client import ConnectionLoss
+from trioquorum.client.blocking import Client
 
 WRITES = 20
+TIMEOUTS = {"session_timeout_ms": 40_000, "connect_timeout_ms": 60_000}
+
+
+@contextmanager
+def connect_to(ensemble, server, **options):
+    """Yield a client that is connected to ``server``, and knows the others."""
+    with Client(ensemble.host(server), **TIMEOUTS, **options) as client:
+        client.set_hosts(ensemble.hosts)
+        yield client
 
 
 def interrupt_writes(ensemble, client, server, *, are_forwarded):

@@ -1,4 +1,4 @@
-"""Queues and partitions work beside kazoo and the workers of earlier releases, on our servers and on ZooKeeper."""
+"""Queues and partitions work beside kazoo and the workers of the previous release, on our servers and on ZooKeeper."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ import pytest
 from kazoo.client import KazooClient
 
 from tests.client.servers import KINDS, place as place
-from tests.kit.earlier_versions import COMMITS, ROOT, extract_source
+from tests.kit.earlier_versions import PREVIOUS, ROOT, extract_source
 from tests.kit.launcher import WITHIN_S, wait_until
 from trioquorum.client import Code
 from trioquorum.client.blocking import Client, Queue, delivery_count
@@ -21,16 +21,11 @@ from trioquorum.client.blocking import Client, Queue, delivery_count
 pytestmark = [pytest.mark.realtime, pytest.mark.interop, pytest.mark.long, pytest.mark.timeout(180)]
 on_one_server = pytest.mark.parametrize("place", [KINDS[0], KINDS[2]], indirect=True)
 
-RELEASES = {"0.10.0": "cae4f113717543c4e97efa5eb64df587d59eb97a", "0.11.0": "f0f101ee79633d08b03a7c08caae422ea123887e"}
-"""The last release that deals out items in turn, and the first one that stores an assignment."""
 
-
-@pytest.fixture
-def extract(tmp_path, monkeypatch):
-    """Return a function that extracts the source of one of the ``RELEASES``."""
-    for version, commit in RELEASES.items():
-        monkeypatch.setitem(COMMITS, version, commit)
-    return lambda version: extract_source(version, tmp_path)
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory):
+    """The source of the previous release, from the history of this repository."""
+    return extract_source(PREVIOUS, tmp_path_factory.mktemp("previous"))
 
 
 class Service:
@@ -43,9 +38,8 @@ class Service:
             self.client.ensure(path)
         self.jobs = Queue(self.client, "/jobs")
 
-    def start(self, name, items, source=ROOT, *, has_limit=True):
-        limit = ["2"] if has_limit else []
-        command = [sys.executable, Path(__file__).with_name("worker.py"), self.hosts, name, items, *limit]
+    def start(self, name, items, source=ROOT):
+        command = [sys.executable, Path(__file__).with_name("worker.py"), self.hosts, name, items]
         environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{source / 'transports'}"}
         self.workers[name] = self._stack.enter_context(subprocess.Popen(command, env=environment))
         self._stack.callback(self.workers[name].kill)
@@ -89,27 +83,28 @@ def service(place):
 
 
 @on_one_server
-def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, extract):
-    previous, jobs = extract("0.10.0"), []
+def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, previous):
+    jobs = []
 
     def run_jobs():
         jobs.extend(batch := [f"job{len(jobs) + number}" for number in range(10)])
         service.jobs.put_all(job.encode() for job in batch)
 
     for name in "abc":
-        service.start(name, "uvwxyz", previous, has_limit=False)
-    service.wait_for_shares(a="ux", b="vy", c="wz")
+        service.start(name, "uvwxyz", previous)
+    service.wait_for_loads(2, 2, 2)
     for name in "ba":
         run_jobs()
         service.stop(name)
         service.start(name, "uvwxyz")
-        service.wait_for_shares(a="ux", b="vy", c="wz")
+        service.wait_for_loads(2, 2, 2)
 
     before = service.read_owners()
     run_jobs()
     service.stop("c")
     service.wait_for_loads(3, 3)
-    assert [item for item, owner in sorted(service.read_owners().items()) if owner != before[item]] == ["w", "z"]
+    moved = {item for item, owner in service.read_owners().items() if owner != before[item]}
+    assert moved == {item for item, (owner, _) in before.items() if owner == "c"}
 
     service.start("c", "stuvwxyz")
     service.wait_for_loads(2, 3, 3)
@@ -127,9 +122,9 @@ def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, extract):
 
 @on_one_server
 @pytest.mark.parametrize("first", ["earlier", "current"])
-def test_members_change_their_lists_beside_workers_that_cannot(first, service, extract):
+def test_members_change_their_lists_beside_workers_that_cannot(first, service, previous):
     """The member that joins first computes the assignments after a join or a departure."""
-    sources = {"earlier": extract("0.11.0"), "current": ROOT}
+    sources = {"earlier": previous, "current": ROOT}
     service.start(first, "uvwxyz", sources[first])
     service.wait_for_loads(6)
     service.start(second := "current" if first == "earlier" else "earlier", "uvwxyz", sources[second])

@@ -1,4 +1,4 @@
-"""A worker process for any release: ``worker.py HOSTS NAME ITEMS [MAX_DELIVERIES]``.
+"""A worker process for any release: ``worker.py HOSTS NAME ITEMS``.
 
 It owns shards and processes jobs, and records both in znodes. The job ``fatal`` kills it, and SIGTERM ends it cleanly.
 The job ``broken`` raises an exception. SIGUSR1 makes it take its list of items from the znode ``/items``.
@@ -14,7 +14,7 @@ from contextlib import suppress
 from trioquorum.client.blocking import Client, Partition, Queue
 
 
-def main(hosts, name, items, limit=""):
+def main(hosts, name, items):
     def own(item):
         client.create(f"/owners/{item}", name.encode(), ephemeral=True)  # It fails if the item has another owner.
         try:
@@ -34,7 +34,7 @@ def main(hosts, name, items, limit=""):
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt), ThreadPoolExecutor() as pool, Client(hosts, session_timeout_ms=4000) as client:
-        jobs = Queue(client, "/jobs", max_deliveries=int(limit)) if limit else Queue(client, "/jobs")
+        jobs = Queue(client, "/jobs", max_deliveries=2)
         pool.submit(jobs.run, process)
         partition = Partition(client, "/shards", list(items), name=name)
         signal.signal(signal.SIGUSR1, lambda *_: pool.submit(reload_items))
