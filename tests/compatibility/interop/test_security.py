@@ -213,7 +213,7 @@ def test_certificates_are_reloaded_while_serving(secure: Secure, tmp_path: Path)
     try:
         strict = secure.ca.client(certificate)
         wait_until("the new certificate is shown", lambda: not trusts(strict, secure.ports[peer]))
-        assert secure.ensemble.events(peer, "certificates_reloaded")
+        wait_until("the reload is logged", lambda: secure.ensemble.events(peer, "certificates_reloaded"))
     finally:
         secure.key.write_bytes(old)
     client = secure.client(secure.host(peer), certificate)

@@ -1,4 +1,4 @@
-"""What a server may answer about interrupted writes, and the results from which it answers."""
+"""The verdicts of a server on interrupted writes, and the results on which they rest."""
 
 import random
 
@@ -78,6 +78,14 @@ def test_leader_refuses_the_xids_before_a_retraction(retraction, xid, is_retract
     tracker.retract_before(1, retraction)
     assert tracker.is_retracted(1, xid) is is_retracted
     assert not tracker.is_retracted(2, xid)
+
+
+def test_new_retraction_replaces_one_that_the_xids_have_reached_again():
+    tracker = SessionTracker(2000)
+    tracker.add(1, 10_000, 0)
+    tracker.retract_before(1, C)
+    tracker.retract_before(1, A)
+    assert not tracker.is_retracted(1, B)
 
 
 def test_retraction_ends_before_the_xids_wrap_around():
