@@ -19,8 +19,10 @@ from unittest.mock import patch
 import trio
 import typer
 
-from trioquorum.cli import acl as acl_command, subtrees, undo as undo_command
+from trioquorum.cli import acl as acl_command, copy_move, subtrees, undo as undo_command
 from trioquorum.cli.command_context import CommandContext, PromptOptions
+from trioquorum.cli.deploy import deploy
+from trioquorum.cli.diff import diff
 from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.client import Client
 from trioquorum.client.chroot import Chroot
@@ -267,22 +269,16 @@ class Session:
 
     def deploy(self, path, tree, **options):
         """Run ``deploy`` with a directory that has the values of ``tree``."""
-        from trioquorum.cli.deploy import deploy  # The model also runs 0.10.0, which lacks the newer commands.
-
         with self._directory(path, tree) as folder:
             return self._run(deploy, folder, path, as_json=True, **options)
 
     def diff(self, path, tree):
         """Run ``diff`` on the subtree ``path`` and a directory that has the values of ``tree``."""
-        from trioquorum.cli.diff import diff
-
         with self._directory(path, tree) as folder:
             return self._run(diff, path, f"file:{folder}", as_json=True)
 
     def copy(self, path, target, *, move):
         """Run ``copy`` or ``move``."""
-        from trioquorum.cli import copy_move
-
         command = copy_move.move if move else copy_move.copy
         return self._run_in_session(path, lambda context: command(context, path, target, as_json=True))
 
@@ -340,8 +336,8 @@ _END = wire.MultiHeader(-1, True, -1).encode()
 
 
 def _choose(command, acls):
-    """Return the option ``--acls``. The model also runs 0.10.0, which lacks it and always replaces ACLs."""
-    return {"acls": command.AclChoice(acls)} if acls and hasattr(command, "AclChoice") else {}
+    """Return the option ``--acls`` as a keyword argument, if it is given."""
+    return {"acls": command.AclChoice(acls)} if acls else {}
 
 
 def _header(op):

@@ -12,8 +12,15 @@ from tests.kit import launcher
 from trioquorum.errors import ConnectFailed, LinkClosed
 from trioquorum.server.peer.links.sasl import PeerAuthenticator
 from trioquorum.tools.backup.create import copy_tree
-from trioquorum.transport import ENTRY_POINT_GROUP
-from trioquorum.wire.election import Hello, Notification, PeerState, encode_hello, encode_notification
+from trioquorum.transport import ENTRY_POINT_GROUP, ByteLink
+from trioquorum.wire.election import (
+    Hello,
+    Notification,
+    PeerState,
+    encode_hello,
+    encode_java_hello,
+    encode_notification,
+)
 
 PLUG_INS = {"tunnel": "Tunnels", "relay": "Relays"}
 PLUG_IN_SOURCE = '''
@@ -70,7 +77,10 @@ async def gets_vote(address, transports):
     """Return whether the election port at ``address`` responds to the vote of an unlisted peer."""
     try:
         async with aclosing(await transports[address.scheme].connect(address, frame_bytes_max=FRAME_BYTES_MAX)) as link:
-            await link.send(encode_hello(Hello(9, str(address))))
+            if isinstance(link, ByteLink):
+                await link.write(encode_java_hello(9, [f"{address.host}:{address.port}"]))
+            else:
+                await link.send(encode_hello(Hello(9, str(address))))
             await link.send(encode_notification(Notification(PeerState.LOOKING, 9, 0, round=1, peer_epoch=0)))
             await link.receive()
     except LinkClosed:

@@ -15,9 +15,6 @@ from trioquorum.wire.records import Acl, Perm, Stat
 UNFINISHED: Final = Acl(0, "ip", "0.0.0.0/32")
 """The ACL entry that marks a znode as the work of an unfinished plan. It grants nothing."""
 
-VALUES_FIRST: Final = Acl(0, "ip", "0.0.0.1/32")
-"""Accompanies ``UNFINISHED``. Only for 0.10.0, which would otherwise resume a run below ACLs that it cannot see."""
-
 PLACEHOLDER: Final = "trioquorum-sequence-placeholder"
 
 SEQUENCE_SUFFIX: Final = re.compile(r"\d{10}\Z", re.ASCII)
@@ -119,7 +116,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     def widen(self, acl: Iterable[Acl], perms: int) -> list[Acl]:
         """Return ``acl`` marked as unfinished, and such that this client has ``perms`` and may remove the mark."""
         perms |= Perm.ADMIN | Perm.READ
-        entries = [*acl, UNFINISHED, VALUES_FIRST]
+        entries = [*acl, UNFINISHED]
         return entries if self.may(entries, perms) else [*entries, Acl(int(perms), *self.grantee)]
 
 

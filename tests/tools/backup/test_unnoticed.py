@@ -89,6 +89,6 @@ async def test_probes_and_backups_add_nothing_to_the_stored_elections(observers,
         assert read_stores() == before
 
 
-def test_backup_that_an_older_server_reports_does_not_extend_its_election():
+def test_stored_event_of_a_backup_does_not_extend_its_election():
     backup = at((3_600_000, 2, LearnerSynced(learner=BACKUP_OBSERVER_IDS[7], observer=True)))
     assert group_elections(STORY + backup) == group_elections(STORY)

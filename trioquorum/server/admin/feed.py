@@ -105,8 +105,7 @@ class Snapshot(Frame, frozen=True, tag="snapshot"):
     ``leader`` and ``master`` (the peer that replicates to this learner) are NOBODY if there is none. ``epoch`` is the
     established epoch, or the newest known. ``next_seq`` is the sequence number of the next event; events from
     ``oldest_seq`` on can be requested. ``dropped`` counts the frames that this page has missed. ``controls`` is whether
-    ``/ensemble`` is served here. ``past`` is whether ``AskPast`` has events of earlier processes; older peers omit the
-    field and do not support that request.
+    ``/ensemble`` is served here. ``past`` is whether ``AskPast`` has events of earlier processes.
     """
 
     feed: int

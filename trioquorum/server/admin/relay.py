@@ -8,7 +8,7 @@ A relay must not give a caller more than the member itself would:
 - It connects only to the admin addresses in its own configuration, and never relays a relayed request.
 - It passes on the caller's token and logins, and adds no token or certificate of its own.
 - It marks the request with ``access.RELAY_VIA``, so that the member neither counts it as local nor matches the relay's
-  address against ``ip`` ACLs. Older servers ignore that mark, but they do not have the route either.
+  address against ``ip`` ACLs.
 - It refuses if the caller would lose the identity of a certificate.
 - It is never the first to send a SASL password over a network without encryption.
 
@@ -54,7 +54,6 @@ FAILURES: Final = (
 REJECTIONS: Final = {
     401: "it rejects the token",
     403: "it needs --admin-token-file, because a relayed request is not local",
-    404: "it runs an earlier version, which accepts no relayed requests",
     503: "it has too many open pages",
 }
 

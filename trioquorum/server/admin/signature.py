@@ -3,8 +3,6 @@
 Over plain HTTP, a SASL password must not cross the network. So the client signs the request's path
 and query string with its password. An eavesdropper can repeat that one query and test guesses of the password, but
 cannot use the signature for another query or on the client port.
-
-The signature has its own header, which servers of earlier versions ignore.
 """
 
 import hmac

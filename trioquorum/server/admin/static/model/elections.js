@@ -27,7 +27,7 @@ const ELECTION_EVENTS = new Set([
   "sync_received",
   "connections_kept",
 ]);
-const BACKUP_ID_MIN = 2 ** 32; // a backup joins as a learner with such an id, and servers up to 0.7.0 report it
+const BACKUP_ID_MIN = 2 ** 32; // a backup joins as a learner with such an id, and stored events may include it
 /** Whether an event frame may belong to an election. */
 export const isElectionEvent = ({ fact }) => ELECTION_EVENTS.has(fact.event) && !(fact.learner >= BACKUP_ID_MIN);
 

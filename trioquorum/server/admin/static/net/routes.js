@@ -50,8 +50,8 @@ export class Route {
 
   /**
    * Whether a WebSocket should be tried now. Firefox delays each WebSocket after a failed one, by up to a minute, but
-   * does not delay ordinary requests, so it polls `/live` instead. That wait is bounded, because peers up to 0.3.0 hide
-   * the response from other origins.
+   * does not delay ordinary requests, so it polls `/live` instead. That wait is bounded, because a proxy may hide the
+   * response from other origins.
    */
   async mayDial() {
     if (!IS_FIREFOX || this.#failures <= FIREFOX_FAILURES_MAX || performance.now() - this.#failed_ms > FIREFOX_RESET_MS) return true;

@@ -1,6 +1,6 @@
 // The clients of all peers by address and session, and their ephemeral znodes. Requested only while the view is
 // visible. A peer lists a limited number of clients, so it searches them itself. The page filters its replies again,
-// because they may be for an earlier search, or from an earlier release, which ignores the search.
+// because they may be for an earlier search.
 import { cardRow, el, whileShown } from "./dom.js";
 import { arrange, paced, who } from "./event_text.js";
 import { StaleNote, describeStalePeers } from "./stale_note.js";
