@@ -76,6 +76,11 @@ empty_quorum_does_not_wait = Bug(
     DirectedPlan(founding_plan(30_000), *LOST, "an empty quorum waits", phases=["founding"]),
 )
 
+first_tick_ends_the_founding_wait = Bug(
+    edit("zab.founding:Founding.on_tick", "Stage.WAITING if self._awaits_time else Stage.OVER", "Stage.OVER"),
+    ModelChecker("founding-wait", "has a second leader"),
+)
+
 empty_leader_ignores_its_observers = Bug(
     prepend(f"{AGREEMENT}._missing_observers", "return frozenset()"), accident("emptied_voters", SURVIVAL)
 )

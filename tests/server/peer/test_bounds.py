@@ -28,6 +28,7 @@ from trioquorum.wire.quorum import PacketType, QuorumPacket, decode_packets, enc
 from trioquorum.zab.ensemble_clock import EnsembleClock
 from trioquorum.zab.quorum import QuorumConfig
 from trioquorum.zab.retry_policy import RoleOutcome
+from trioquorum.zab.standing import Standing
 from trioquorum.zab.votes import Vote
 from trioquorum_transports.memory import MemoryNetwork
 
@@ -107,19 +108,21 @@ async def test_forwarded_requests_respect_frame_limit(autojump_clock: MockClock)
             my_id=1, peers=(), client_addresses=(), data_dir=Path("none"), data_log_dir=Path("none"), limits=LIMITS
         ),
         epochs=SimpleNamespace(accepted=1),
-        history_guard=SimpleNamespace(epoch=1, position_for=lambda vote, has_oracle: (1, 0)),
+        history_guard=SimpleNamespace(epoch=1, standing=Standing(last_zxid=0, current_epoch=1)),
         db=SimpleNamespace(joinable_zxid=0, last_zxid=0, log=None),
         clock=EnsembleClock(lambda: 0, trio.current_time),
         events=None,
         options=SimpleNamespace(clock=trio.current_time),
         oracle=None,
-        members=SimpleNamespace(committed=QuorumConfig(())),
+        members=SimpleNamespace(committed=QuorumConfig(()), last_seen=QuorumConfig(()), written_under=()),
+        dialects=SimpleNamespace(speaks_java=lambda sid: False),
+        founding_wait=SimpleNamespace(poll=None),
         stats=None,
         timeouts=None,
     )
     following = Following(
         cast("PeerContext", peer),
-        cast("ElectionDriver", None),
+        cast("ElectionDriver", SimpleNamespace(voters_not_ahead_of=lambda vote: ())),
         RoleOutcome(began_at=0),
         Vote(2, 0, 1, 0),
         observer=False,

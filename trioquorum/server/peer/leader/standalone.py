@@ -53,7 +53,7 @@ async def run_standalone(context: PeerContext) -> None:
         await _begin_epoch(context)  # Clients may have seen the zxids that would come next.
     elif epochs.current > zxid_epoch(db.last_zxid):
         guard.prepare_to_lead(epochs.current)
-        guard.established(epochs.current, leads=True)
+        guard.established(epochs.current, leader=None)
         db.begin_epoch(epoch_start_zxid(epochs.current))
     else:
         guard.prepare_to_lead(0)
@@ -84,7 +84,7 @@ async def _begin_epoch(context: PeerContext, ahead: int = 1) -> None:
     await context.epochs.set_accepted(epoch)
     context.history_guard.prepare_to_lead(epoch)
     await context.history_guard.accept_own_history(epoch, alone(context.config.my_id))
-    context.history_guard.established(epoch, leads=True)
+    context.history_guard.established(epoch, leader=None)
     context.db.begin_epoch(epoch_start_zxid(epoch))
 
 

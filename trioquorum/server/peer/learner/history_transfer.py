@@ -15,7 +15,7 @@ It is safe because a log with its currentEpoch consists of that epoch's initial 
 proposals. A peer that copies both is in a state that it could have reached by following that leader. The copy is
 accepted only if it is better than the local history in vote order, so no committed transaction is truncated: a history
 of a newer epoch contains everything committed before it, and within one epoch the longer history contains the shorter.
-A wrong source is refused like a wrong leader (``peer/history_guard.py``). A crash during the transfer leaves what it
+A wrong source is refused like a wrong leader (``leader_check.py``). A crash during the transfer leaves what it
 leaves at a learner: part of the history, and the old currentEpoch.
 
 Invariants: currentEpoch is written only after the whole copy is on disk, and the source's log does not change during
