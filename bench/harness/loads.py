@@ -3,6 +3,7 @@
 A round of occasional requests has 67 requests, and nothing else is sent to the servers. Latency counts from the send,
 so it excludes the delay of the generator's own timer. CPU time is read from each server's CPU clock, and includes all
 threads and the heartbeats between the requests. The measured rounds must be warm, like those of any other load.
+A JVM would need hours to become warm at that rate, so every system first serves the same request without pauses.
 """
 
 import itertools

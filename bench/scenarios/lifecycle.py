@@ -3,6 +3,9 @@
 Repeated failovers cannot warm up ZooKeeper, because each one replaces a JVM. So before each kill, the ensemble serves
 writes until all three JVMs are warm. As in production, they have then compiled their request path, but not their
 election code.
+
+When an empty server joins, the two running servers are warm. The joining one is starting up, so it need not be warm.
+There ZooKeeper gets a heap of 2,000 MB, because it ran out of memory with 1,000 MB.
 """
 
 import itertools

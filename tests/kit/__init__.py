@@ -1,5 +1,9 @@
 """Helpers that several test directories share. ``launcher`` runs server processes, also for the benchmark.
 
+Prefer tests that use Trio's mock clock, because they are deterministic, and a failure prints the command that
+reproduces it. A test that waits for real sockets, threads or processes needs the pytest mark ``realtime``. Without that
+mark, a worker thread on the mock clock fails the test.
+
 Wait for an event with the common timeout ``launcher.WITHIN_S``, unless the timeout itself is under test. Assert on
 elapsed real time only if the fixture ``is_timed`` is true, which it is in the test's nightly case. If only slowness can
 fail an assertion, begin its message with "too slow", which allows a retry (``plugins/retry.py``).

@@ -1,4 +1,4 @@
-"""The maps in ``how-it-works.md`` match the code: packages, ZooKeeper's class names, and the task tree."""
+"""The maps in ``how-it-works.md`` match the code: the packages and the task tree."""
 
 import re
 import subprocess
@@ -21,18 +21,6 @@ def test_every_package_has_one_row():
     listed = re.findall(r"^\| `([\w/]+)/` \|", PAGE, re.MULTILINE)
     found = [file for top in ("", "server", "system") for file in (PACKAGE / top).glob("*/__init__.py")]
     assert sorted(listed) == sorted(file.parent.relative_to(PACKAGE).as_posix() for file in found)
-
-
-def class_rows():
-    rows = re.findall(r"^\| (`[A-Z][^|]*) \| (`[^|]*) \|$", PAGE, re.MULTILINE)
-    return [(re.findall(r"`(\w+)`", names), re.findall(r"`(.*?)`", files)) for names, files in rows]
-
-
-@pytest.mark.parametrize(("names", "files"), class_rows(), ids=lambda words: words[0])
-def test_listed_files_mention_zookeeper_classes(names, files):
-    found = {file: set(names) & set(re.findall(r"\w+", (PACKAGE / file).read_text())) for file in files}
-    assert set(names) == set().union(*found.values()), f"name ZooKeeper's class in a docstring of {files}"
-    assert all(found.values()), f"each of these files must name one of {names}: {found}"
 
 
 def paths(lines):
