@@ -1,6 +1,7 @@
 """The rules of the house that no linter knows."""
 
 import ast
+import pkgutil
 import re
 import tomllib
 from graphlib import TopologicalSorter
@@ -113,3 +114,22 @@ def test_import_graph_is_topologically_sortable() -> None:
         needs[dotted] = {full if full in names else module for full, module in asked} - {"trioquorum", dotted}
     del needs["trioquorum"]
     TopologicalSorter(needs).prepare()  # raises when there is a loop, and names it
+
+
+@pytest.mark.slow
+def test_lazy_imports_are_only_in_the_command_line_and_name_what_exists() -> None:
+    """mypyc ignores the keyword, a running server must import nothing, and a wrong name fails only at its first use.
+
+    ``ops/ci/windows`` removes the keyword only at the start of a line, so it may occur nowhere else.
+    """
+    sources = {name(file): file.read_text() for file in modules(*PACKAGES)}
+    users = {file: source for file, source in sources.items() if re.search(r"(?m)^ *lazy (from|import) ", source)}
+    assert {Path(file).parent for file in users} == {Path("trioquorum/cli")}
+    for source in users.values():
+        stripped = ast.parse(re.sub(r"(?m)^lazy (from|import) ", r"\1 ", source))
+        assert not any(getattr(node, "is_lazy", False) for node in ast.walk(stripped))
+        for node in ast.parse(source).body:
+            if getattr(node, "is_lazy", False):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                for alias in node.names:
+                    pkgutil.resolve_name(prefix + alias.name)

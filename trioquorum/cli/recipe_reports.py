@@ -13,6 +13,8 @@ from trioquorum.cli.request_errors import reporting_request_errors
 from trioquorum.cli.shared import DEGRADED, counted, reporting_errors, warn
 from trioquorum.client import Client
 from trioquorum.system.printable import printable
+lazy from trioquorum.server.admin.settings import parse_origin
+lazy from trioquorum.tools.monitor.sessions import list_sessions
 
 T = TypeVar("T")
 
@@ -44,9 +46,6 @@ def add_addresses(options: ConnectionOptions, owners: Iterable[SessionOwner]) ->
     """Set the ``client`` of each owner whose session is connected. If a server cannot be asked for some, say why."""
     if not (known := [each for each in owners if each.session is not None]):
         return
-    from trioquorum.server.admin.settings import parse_origin
-    from trioquorum.tools.monitor.sessions import list_sessions
-
     with reporting_errors():
         admin_urls = [parse_origin(url) for url in options.admin or ()]
         arguments = options.targets(), options.probe_tls(), admin_urls, options.admin_credentials()
