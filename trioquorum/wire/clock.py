@@ -6,9 +6,6 @@ from typing import Final, NamedTuple
 from trioquorum.errors import PeerProtocolError
 from trioquorum.wire.quorum import PacketType, QuorumPacket
 
-CAP_CLOCK: Final = 8
-"""Follower capability: it accepts CLOCK, and replies with its own."""
-
 UNKNOWN: Final = -(1 << 63)
 
 _BODY: Final = Struct(">qq")
