@@ -211,7 +211,9 @@ async def restore_with_two_lists(site: Site) -> None:
     epochs = choose_epochs(0, current + 1, current)
     files = {
         file_name(SNAPSHOT, zxid): b"".join(snapshot_chunks(db.tree, zxid, 1000)),
-        ORIGIN_FILE: encode_origin(current, zxid, db.origin.cluster_id, rolled_back=True, fence=epochs.fence),
+        ORIGIN_FILE: encode_origin(
+            current, zxid, db.origin.cluster_id, rolled_back=True, restore_epoch=epochs.restore_epoch
+        ),
         ACCEPTED_EPOCH_FILE: b"%d" % epochs.accepted,
         CURRENT: b"%d" % current,
     }

@@ -5,10 +5,10 @@ must still start above every epoch that clients have seen, or they are refused f
 the clock survives, so restored data starts at the **clock epoch**, which rises faster than an ensemble holds elections.
 
 Machines that restore the same backup do not talk to each other, so they derive the same cluster id, and so does a
-later restore. The **fence** tells the two apart. It is the epoch at the time of the restore, and stays in ``origin``
-until the data has served. A server with a fence leads only epochs above the clock epoch, so an ensemble that is
-restored first and started afterwards has only epochs above all its fences. A leader whose history has an epoch at or
-below the fence descends from an earlier restore, and is not followed.
+later restore. The **restore epoch** tells the two apart. It is the epoch at the time of the restore, and stays in
+``origin`` until the data has served. A server with a restore epoch leads only epochs above the clock epoch, so an
+ensemble that is restored first and started afterwards has only epochs above all its restore epochs. A leader whose
+history has an epoch at or below the restore epoch descends from an earlier restore, and is not followed.
 
 Two ensembles that were started from one backup differ in their term ids (``zab/gaps.py``), even if their epochs
 coincide.
@@ -36,10 +36,10 @@ EPOCHS_AHEAD: Final = 100
 
 
 class RestoreEpochs(NamedTuple):
-    """The ``accepted`` epoch and the ``fence`` of restored or recovered data."""
+    """The ``accepted`` epoch and the ``restore_epoch`` of restored or recovered data."""
 
     accepted: int
-    fence: int
+    restore_epoch: int
 
 
 def clock_epoch(now_ms: int) -> int:
@@ -67,6 +67,6 @@ def has_other_quorums(own: QuorumConfig, texts: Iterable[str]) -> bool:
         return True
 
 
-def predates_restore(leader_gaps: Sequence[Gap], fence: int) -> bool:
-    """Return True if a leader's history has an epoch from before the restore that set ``fence`` (0: none did)."""
-    return any(zxid_epoch(gap.before) <= fence for gap in leader_gaps) if fence else False
+def predates_restore(leader_gaps: Sequence[Gap], restore_epoch: int) -> bool:
+    """Return True if a leader's history has an epoch up to ``restore_epoch``, which is 0 if nothing was restored."""
+    return any(zxid_epoch(gap.before) <= restore_epoch for gap in leader_gaps) if restore_epoch else False

@@ -118,8 +118,8 @@ reply_overtakes_the_unsent_buffer = Bug(  # This corrupts the byte stream of a c
     ),
 )
 
-write_of_an_earlier_connection_answers_the_next_one = Bug(  # Either the fence or the barrier prevents this.
-    prepend(f"{SERVICE}.answer_connect", "fence, barrier = -1, NO_BARRIER"),
+write_of_an_earlier_connection_answers_the_next_one = Bug(  # Either the reconnect zxid or the barrier prevents this.
+    prepend(f"{SERVICE}.answer_connect", "reconnect_zxid, barrier = -1, NO_BARRIER"),
     Simulator("a reply matches its request", workloads=("resuming",), seeds=2, flush_s=0.02),
 )
 
@@ -134,10 +134,10 @@ sliced_read_loses_its_position = Bug(
 # The audit log and the metrics
 
 write_of_a_disconnected_client_is_not_audited = Bug(
-    prepend("server.pipeline.audit:Audit.submitted", "bug_state[self, client.session, client.fence] = client"),
+    prepend("server.pipeline.audit:Audit.submitted", "bug_state[self, client.session, client.reconnect_zxid] = client"),
     prepend(
         "server.pipeline.audit:Audit._log",
-        "if getattr(bug_state.get((self, write.session, write.fence)), 'closing', False): return",
+        "if getattr(bug_state.get((self, write.session, write.reconnect_zxid)), 'closing', False): return",
     ),
     Simulator("is audited", seeds=3, workloads=("pipelining",), settings={"audit_enabled": True}),
 )

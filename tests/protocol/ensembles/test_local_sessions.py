@@ -257,7 +257,7 @@ async def test_pipelined_upgrade_and_close_session(kind: str, autojump_clock: Mo
 
 
 async def test_reconnect_during_upgrade(autojump_clock: MockClock) -> None:
-    """The client reconnects to its peer before the upgrade commits, which involves revalidation and the leader's fence.
+    """The client reconnects to its peer before the upgrade commits, so the leader must revalidate the session.
 
     Each transaction commits separately, so the old connection's request commits after the session's creation. The
     leader replies late, so the session commits on this peer while it is being revalidated.

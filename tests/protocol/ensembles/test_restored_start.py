@@ -20,7 +20,7 @@ def restored_files(tree, epoch, cluster_id):
     zxid, epochs = epoch_start_zxid(epoch) + 1, choose_epochs(0, epoch + 1, epoch)
     return {
         file_name(SNAPSHOT, zxid): b"".join(snapshot_chunks(tree, zxid, 1000)),
-        ORIGIN_FILE: encode_origin(epoch, zxid, cluster_id, rolled_back=True, fence=epochs.fence),
+        ORIGIN_FILE: encode_origin(epoch, zxid, cluster_id, rolled_back=True, restore_epoch=epochs.restore_epoch),
         ACCEPTED_EPOCH_FILE: b"%d" % epochs.accepted,
         CURRENT: b"%d" % epoch,
     }

@@ -125,7 +125,7 @@ def test_audited_write_takes_few_calls_up_to_its_line_of_text(monkeypatch: pytes
     monkeypatch.setattr(log, "_output", log._Output())
     log.configure("info", json=False, stream=(stream := io.StringIO()))
     audit = Audit(log.logged_events(1, "info"), "server")
-    client = SimpleNamespace(session=1, auth=(), address="tcp://127.0.0.1:1", fence=0)
+    client = SimpleNamespace(session=1, auth=(), address="tcp://127.0.0.1:1", reconnect_zxid=0)
     payload = request(1, Op.SET_DATA, text("/a") + buffer(b"") + NO_VERSION)[4:]
     txn = Txn(TxnHeader(1, 1, 1, 0, Op.SET_DATA), SetDataTxn("/a", b"", 1))
     events: list[str] = []

@@ -133,7 +133,7 @@ class Admin:
                 self.past.add(self.hub.wall_ms(), event)
             elif type(event) is ClientKnown and self.records_clients:
                 service = None if self.state.clients is None else self.state.clients.service
-                after_zxid = max(self.state.zxid, 0 if service is None else service.logins.fence)
+                after_zxid = max(self.state.zxid, 0 if service is None else service.logins.reconnect_zxid)
                 self.clients.add(self.hub.wall_ms(), msgspec.to_builtins(event) | {"after_zxid": after_zxid})
 
     async def _feed(self, connection: WebSocketConnection, head: Head) -> None:

@@ -73,12 +73,12 @@ class _Change(msgspec.Struct):
 
 
 class _Write(msgspec.Struct, eq=False):
-    """A client's write. ``fence`` is that of its connection; ``uncertain`` means that it was logged as unknown."""
+    """A client's write. ``reconnect_zxid`` is its connection's; ``uncertain`` means that it was logged as unknown."""
 
     session: int
     auth: Sequence[Identity]
     address: str
-    fence: int
+    reconnect_zxid: int
     op: int
     changes: list[_Change]
     uncertain: bool = False
@@ -142,7 +142,11 @@ class Audit:
         paths = _changed_paths(txn)
         write = None
         for it in writes:
-            if it.fence < header.zxid and (write is None or it.fence > write.fence) and _matches(it, paths):
+            if (
+                it.reconnect_zxid < header.zxid
+                and (write is None or it.reconnect_zxid > write.reconnect_zxid)
+                and _matches(it, paths)
+            ):
                 write = it
         if write is None:
             return
@@ -238,7 +242,7 @@ def _describe(client: ClientState, op: int, payload: bytes) -> _Write:
             changes = [_change(op, _request(op, payload))]
     except PeerProtocolError:  # The write will fail.
         changes = [_Change(op)]
-    return _Write(client.session, client.auth, client.address, client.fence, op, changes)
+    return _Write(client.session, client.auth, client.address, client.reconnect_zxid, op, changes)
 
 
 def _change(op: int, request: Record | None) -> _Change:

@@ -32,7 +32,6 @@ class ClientState:
         "before",
         "closing",
         "driver",
-        "fence",
         "has_retracted",
         "held",
         "last_active",
@@ -49,6 +48,7 @@ class ClientState:
         "read_only",
         "reads",
         "received",
+        "reconnect_zxid",
         "renews_lease",
         "responded",
         "sasl",
@@ -75,7 +75,7 @@ class ClientState:
         self.session = 0
         # Commits up to this zxid answer no request of this connection. They belong to the session's earlier
         # connections, on any peer, whose xids this one may reuse.
-        self.fence = -1
+        self.reconnect_zxid = -1
         self.timeout_ms = 0
         self.read_only: bool | None = None
         self.waiting: deque[tuple[int, int, bytes, float]] = EMPTY_QUEUE

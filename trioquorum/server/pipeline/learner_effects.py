@@ -134,7 +134,7 @@ class LearnerEffects:
         elif service is not None and isinstance(effect, SyncDone):
             service.sync_done(effect.receipt)
         elif service is not None and isinstance(effect, Revalidated):
-            service.revalidated(effect.session, valid=effect.valid, fence=effect.zxid, barrier=effect.barrier)
+            service.revalidated(effect.session, valid=effect.valid, reconnect_zxid=effect.zxid, barrier=effect.barrier)
         elif service is not None and isinstance(effect, Confirmed):
             service.barriers.confirmed_round = effect.round
         elif service is not None and self.on_moved is not None and isinstance(effect, Moved):

@@ -28,8 +28,8 @@ class LoginReporter:
     def __init__(self, events: Events) -> None:
         self.deferred: dict[int, list[DeferredLogin]] = {}
         """The waiting events by session, oldest first. A connection has at most ``IDENTITIES_MAX``."""
-        self.fence = -1
-        """While an event is emitted, the ``fence`` of its connection. Writes up to that zxid are an earlier one's."""
+        self.reconnect_zxid = -1
+        """While an event is emitted, its connection's reconnect zxid. Writes up to it are an earlier connection's."""
         self._events = events
 
     def report(self, client: ClientState) -> None:
@@ -45,10 +45,12 @@ class LoginReporter:
         """Emit the events that have waited for a transaction. ``current`` is its session's present connection."""
         remaining = []
         for login in self.deferred.pop(header.session, ()):
-            is_superseded = current is not None and current is not login.client and header.zxid >= current.fence
+            is_superseded = (
+                current is not None and current is not login.client and header.zxid >= current.reconnect_zxid
+            )
             if is_superseded or header.type == Op.CLOSE_SESSION:
                 continue  # No write of that connection can follow.
-            if header.cxid == login.xid and header.zxid > login.client.fence:
+            if header.cxid == login.xid and header.zxid > login.client.reconnect_zxid:
                 self._emit(login.client, login.event)
             else:
                 remaining.append(login)
@@ -56,5 +58,5 @@ class LoginReporter:
             self.deferred[header.session] = remaining
 
     def _emit(self, client: ClientState, event: ClientKnown) -> None:
-        self.fence = client.fence
+        self.reconnect_zxid = client.reconnect_zxid
         self._events.emit(event)

@@ -118,10 +118,10 @@ class ObserverFeed:
     def revalidate(self, reply: RevalidationCallback, home: object, session: int, timeout_ms: int) -> None:
         """Revalidate a session that reconnected to an observer, and close its local connection."""
 
-        def answered(*, valid: bool, fence: int, barrier: Barrier) -> None:
+        def answered(*, valid: bool, reconnect_zxid: int, barrier: Barrier) -> None:
             if not valid:
                 self.closed(session)
-            reply(valid=valid, fence=fence, barrier=barrier)
+            reply(valid=valid, reconnect_zxid=reconnect_zxid, barrier=barrier)
 
         self._service.supersede(session)
         self._owners[session] = home
@@ -190,7 +190,7 @@ def _size(packet: QuorumPacket) -> int:
 class RevalidationCallback(Protocol):
     """Callback for the result of a session revalidation."""
 
-    def __call__(self, *, valid: bool, fence: int, barrier: Barrier) -> None:
+    def __call__(self, *, valid: bool, reconnect_zxid: int, barrier: Barrier) -> None:
         """Receive whether the session is alive, the leader's last proposal at that time, and the client's barrier."""
 
 

@@ -96,7 +96,7 @@ class ParkedService(Service):
         if client is None:
             return
         is_awaited = bool(client.waiting) and client.waiting[0][0] in WRITES and client.waiting[0][1] == header.cxid
-        if is_awaited and header.zxid > client.fence and header.type != Op.CLOSE_SESSION:
+        if is_awaited and header.zxid > client.reconnect_zxid and header.type != Op.CLOSE_SESSION:
             self.now = self.options.clock()
             self._answered.append(txn)
             self.applied(txn, applied)

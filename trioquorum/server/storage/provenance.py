@@ -7,8 +7,8 @@ the new list before it acknowledges NEWLEADER, so any quorum of an old list has 
 
 ``file_epoch`` The epoch in which the configuration file took over, or 0 if a reconfiguration has followed. Earlier
 reconfigurations were given up (``zab/membership.py``). It is the first epoch that this server served under the file,
-or the fence of restored data. The last such epoch would not do: a server that has lost its disk, and leads by a stale
-file, must still yield to the real membership.
+or the restore epoch of restored data. The last such epoch would not do: a server that has lost its disk, and leads by a
+stale file, must still yield to the real membership.
 
 ``born`` The cluster id, drawn by the first leader or derived from a backup; 0 if unknown. Histories with different ids
 have nothing in common, whatever their zxids are.
@@ -19,7 +19,7 @@ its log. It does not follow a leader that lacks it, and it is incomplete if it l
 ``gaps`` See ``zab/gaps.py``. ``rolled_back`` means that the next leader's gap is a rollback. ``rollbacks`` keeps such
 gaps for the history commands after they have left ``gaps``.
 
-``fence`` Set in restored data until it has served; see ``zab/restores.py``.
+``fence`` The restore epoch, which is set in restored data until it has served; see ``zab/restores.py``.
 
 ``witness`` The zxid and a checksum of a recent committed transaction. It ties this file to the logs beside it.
 
@@ -80,7 +80,7 @@ class Origin:
         self.gaps: tuple[Gap, ...] = ()
         self.rollbacks: tuple[Gap, ...] = ()
         self.rolled_back = False
-        self.fence = 0
+        self.restore_epoch = 0
         self.file_epoch = 0
         self.tracked = False
         self.witness: tuple[int, int] | None = None
@@ -109,7 +109,7 @@ class Origin:
         except (msgspec.DecodeError, ConfigError, ValueError) as error:
             raise StorageError(Diagnosis(f"{ORIGIN_FILE} cannot be read: {error}", Remedy.REMOVE_ORIGIN)) from None
         origin.rolled_back, origin.tracked, origin._stored = file.rolled_back, file.tracked, file
-        origin.rollbacks, origin.fence = file.rollbacks, file.fence
+        origin.rollbacks, origin.restore_epoch = file.rollbacks, file.restore_epoch
         origin.witness, origin.server, origin.voters_reached = file.witness, file.server, dict(file.voters_reached)
         origin.file_epoch = file.file_epoch or _infer_file_epoch(file, lists)
         # Newer files that were copied in may have filled a gap.
@@ -169,7 +169,7 @@ class Origin:
         Raises:
             DiskFailed: the write failed, and the state on disk is unknown.
         """
-        self.epoch, self.rolled_back, self.fence = epoch, False, 0
+        self.epoch, self.rolled_back, self.restore_epoch = epoch, False, 0
         self.rollbacks = with_rollbacks(self.rollbacks, self.gaps)
         self.lists = lists
         if _are_from_files(lists):
@@ -218,7 +218,7 @@ class Origin:
             self.gaps,
             self.rolled_back,
             self.tracked,
-            self.fence,
+            self.restore_epoch,
             self.rollbacks,
             self.witness,
             self.file_epoch,
@@ -238,7 +238,7 @@ class _File(msgspec.Struct, frozen=True):
     gaps: tuple[Gap, ...] = ()
     rolled_back: bool = False
     tracked: bool = False
-    fence: int = 0
+    restore_epoch: int = msgspec.field(default=0, name="fence")
     rollbacks: tuple[Gap, ...] = ()
     witness: tuple[int, int] | None = None
     file_epoch: int = 0
@@ -251,10 +251,10 @@ def fingerprint(record: tuple[int, bytes]) -> tuple[int, int]:
     return record[0], crc32(record[1][:_TXN_HEADER_BYTES])
 
 
-def encode_origin(epoch: int, committed: int, cluster_id: int, *, rolled_back: bool, fence: int = 0) -> bytes:
+def encode_origin(epoch: int, committed: int, cluster_id: int, *, rolled_back: bool, restore_epoch: int = 0) -> bytes:
     """Return the ``origin`` file for data that an operator's command wrote, which any list of servers may use."""
     zxid = f"{committed if zxid_counter(committed) else 0:x}"
-    return msgspec.json.encode(_File(epoch, zxid, cluster_id, rolled_back=rolled_back, fence=fence))
+    return msgspec.json.encode(_File(epoch, zxid, cluster_id, rolled_back=rolled_back, restore_epoch=restore_epoch))
 
 
 def new_cluster_id(now_ms: int, server_id: int) -> int:
@@ -274,8 +274,8 @@ def alone(my_id: int) -> QuorumConfig:
 
 def _infer_file_epoch(file: _File, lists: Sequence[QuorumConfig]) -> int:
     """Return ``file_epoch`` for data that was restored or recovered, or that an earlier version wrote."""
-    if file.fence:
-        return max(file.fence, file.epoch + 1)
+    if file.restore_epoch:
+        return max(file.restore_epoch, file.epoch + 1)
     return file.epoch if _are_from_files(lists) else 0
 
 

@@ -264,7 +264,7 @@ class Members:
     def _update_election(self, elections: ElectionDriver) -> None:
         restored = None
         if self.origin is not None and self.has_given_up(self.committed.version):
-            restored = RestoredData(self.origin.cluster_id, 0 if self.origin.fence else self.origin.epoch)
+            restored = RestoredData(self.origin.cluster_id, 0 if self.origin.restore_epoch else self.origin.epoch)
         elections.set_configs(self.committed, self.last_seen, self.former, restored=restored)
 
     def write_config_znode(self, tree: DataTree) -> None:
