@@ -17,6 +17,7 @@ from trioquorum.cli import app
 from trioquorum.config import load_peers_toml
 from trioquorum.config.report import config_warnings
 from trioquorum.config.security import link_settings
+from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.server.peer.environment import Surroundings, peer_transports
 from trioquorum.server.peer.links.security import require_authentication
@@ -91,9 +92,21 @@ def test_users_need_protected_peer_ports(write_file, network):
         refusal = find_refusal(config)
         assert bool(refusal) == (is_reachable and has_users and has_way_around), (clients, peers)
         assert not refusal or ("[peer_sasl]" in refusal and "trust_peer_network" in refusal)
+        assert ("clients log in" in refusal) == (bool(refusal) and "certificate" not in clients), (clients, peers)
         assert bool(find_refusal(msgspec.structs.replace(config, membership_source=None))) == bool(refusal)
         is_warned = any("accept any connection" in each for each in config_warnings(config))
         assert is_warned == (is_reachable and is_open and not refusal), (clients, peers)
+
+
+def test_refusal_of_a_trust_store_without_a_tls_port_names_a_remedy_that_works(write_file, tmp_path):
+    """Another server can have a TLS port, so the file is refused although this server has none."""
+    lines = ["dataDir=data", "clientPort=2181", "initLimit=10", "syncLimit=5"]
+    lines += ["ssl.keyStore.location=server.pem", "ssl.trustStore.location=clients/ca.pem"]
+    lines += [f"server.{number}=10.0.0.{number}:2888:3888" for number in (1, 2, 3)]
+    (file := tmp_path / "zoo.cfg").write_text("\n".join(lines))
+    refusal = find_refusal(load_zoo_cfg(file, my_id=1)[0])
+    assert ("log in" in refusal, "ssl.trustStore" in refusal, "ssl.clientAuth=none" in refusal) == (False, True, True)
+    assert not find_refusal(load_zoo_cfg(file, ["ssl.clientAuth=none"], my_id=1)[0])
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "ws"])

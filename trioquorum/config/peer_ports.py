@@ -56,6 +56,9 @@ _ZOO_CFG_ADVICE: Final = (
     "quorum.auth.learnerRequireSasl and quorum.auth.serverRequireSasl. A running ensemble needs the rolling restarts "
     "in ops/docs/security.md, and that line until the last of them."
 )
+_UNUSED_CERTIFICATES_ADVICE: Final = (
+    " If ssl.trustStore.location is unused, because no server has a TLS port, set ssl.clientAuth=none instead."
+)
 _PEER_SASL_ADVICE: Final = f"""Add this table to the file on every server, with one random password in both places:
 
 [peer_sasl]
@@ -117,7 +120,11 @@ def judge_peer_port(config: ServerConfig, address: Address, *, carries_sasl: boo
 
 def has_users(config: ServerConfig) -> bool:
     """Return whether ``config`` verifies the logins or the certificates of clients."""
-    return bool(config.auth.sasl_users or config.auth.kerberos_keytab or config.asks_for_certificates)
+    return _has_logins(config) or config.asks_for_certificates
+
+
+def _has_logins(config: ServerConfig) -> bool:
+    return bool(config.auth.sasl_users or config.auth.kerberos_keytab)
 
 
 def is_local(config: ServerConfig, address: Address) -> bool:
@@ -162,12 +169,15 @@ def _find_admission(config: ServerConfig, scheme: str, *, carries_sasl: bool, sh
 
 def _describe_way_around_logins(config: ServerConfig, address: Address, admits: Admission, remedy: str) -> str:
     """Return the refusal of an open port on a server with users, or an empty string for an explicit rolling step."""
+    has_logins = _has_logins(config)
     if admits is Admission.CLIENTS:
         problem = f"clients and peers share a CA, so a client could copy all znodes from {address}."
-    else:
+    elif has_logins:
         problem = f"clients log in, but any machine could copy all znodes from {address} without a login."
+    else:
+        problem = f"client certificates are verified, but any machine could copy all znodes from {address} without one."
     if config.membership_source is not None and not config.membership_source.is_toml:
-        return f"{problem} {_ZOO_CFG_ADVICE}"
+        return f"{problem} {_ZOO_CFG_ADVICE}{'' if has_logins else _UNUSED_CERTIFICATES_ADVICE}"
     if remedy == _FINISH_ROLLING_STEPS:
         return ""
     if admits is Admission.CLIENTS:
