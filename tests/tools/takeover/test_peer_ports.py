@@ -45,7 +45,10 @@ def test_each_server_is_asked_before_any_is_stopped(tmp_path, kind):
         (obstacle,) = find_obstacles(declared)
         assert obstacle.startswith("server 1 and server 3: clients log in")
         assert find_obstacles(declared, "--only", 2) == []
-        assert find_obstacles(open_, "--set", DECLARATION) == []
+        (obstacle,) = find_obstacles(open_, "--set", DECLARATION)  # A replacement does not get that option.
+        assert obstacle.startswith(f"{open_}: clients log in")
+        code, output, _ = run("takeover", declared, "--set", DECLARATION)
+        assert (code, "note: server 1 and server 3: it cannot be verified" in output) == (0, True), output
         assert find_obstacles(*(write(f"zoo{i}.cfg", DECLARATION) for i in (1, 2, 3))) == []
 
         protected = write("protected.cfg", *PEER_SASL)

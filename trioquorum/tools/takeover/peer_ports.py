@@ -8,7 +8,8 @@ after its predecessor has been stopped. So the server itself is asked:
 - ZooKeeper turns each unknown line of its file into a system property, which its admin port shows.
 
 A server that needs the declaration is replaced only on evidence that it has it: its own file, that property, or the
-operator's ``--set``.
+operator's ``--set``. A missing property does not refute ``--set``, because the line may have been added since ZooKeeper
+started. So such a server is replaced, but the operator is warned.
 """
 
 import ssl
@@ -39,6 +40,10 @@ _UNCONFIRMED: Final = (
     f"of every server, and confirm it with --set {DECLARATION_KEY}=true. Otherwise protect the ports first, as "
     "ops/docs/security.md describes"
 )
+_UNVERIFIED: Final = (
+    f"it cannot be verified that the zoo.cfg there has {DECLARATION_KEY}=true. A replacement does not get the --set "
+    "of this command, and does not start without that line"
+)
 
 
 class DeclarationCheck:
@@ -48,6 +53,7 @@ class DeclarationCheck:
         self._files = files
         self._credentials = Credentials(tls=tls)
         self._cleared = {file.my_id for file in files}  # ``read_file`` has judged a server's own file.
+        self._vouched: set[int] = set()  # The only evidence for these servers is the operator's --set.
 
     async def find_problems(self, servers: Sequence[Server]) -> list[str]:
         """Return the reason why some of the running ZooKeeper ``servers`` must not be replaced, if there is one."""
@@ -55,19 +61,23 @@ class DeclarationCheck:
         async with trio.open_nursery() as nursery:
             for server in asked:
                 nursery.start_soon(self._ask, server)
-        names = [f"server {each.member.id}" for each in asked if each.member.id not in self._cleared]
-        return [f"{' and '.join(names)}: {_UNCONFIRMED}"] if names else []
+        return _name_servers({each.member.id for each in asked} - self._cleared, _UNCONFIRMED)
+
+    def remarks(self) -> list[str]:
+        """Return a warning about the servers that ``find_problems`` has accepted only because of ``--set``."""
+        return _name_servers(self._vouched, _UNVERIFIED)
 
     async def _ask(self, server: Server) -> None:
-        if self._is_confirmed() or not await self._needs_declaration(server) or await self._reports_declaration(server):
+        if self._all_declare() or not await self._needs_declaration(server) or await self._reports_declaration(server):
             self._cleared.add(server.member.id)
+        elif any(file.is_trusted_by_override for file in self._files):
+            self._cleared.add(server.member.id)
+            self._vouched.add(server.member.id)
 
-    def _is_confirmed(self) -> bool:
-        """Return whether the operator has declared the network trusted with ``--set``, or in a file for each server."""
+    def _all_declare(self) -> bool:
+        """Return whether as many files declare the network trusted as there are servers."""
         declaring = {file.path.resolve() for file in self._files if file.config.trust_peer_network}
-        return any(file.is_trusted_by_override for file in self._files) or len(declaring) >= len(
-            self._files[0].config.peers
-        )
+        return len(declaring) >= len(self._files[0].config.peers)
 
     async def _needs_declaration(self, server: Server) -> bool:
         """Return whether the files show that ``server`` needs the declaration, or else its election port does."""
@@ -90,6 +100,12 @@ class DeclarationCheck:
         request = partial(get_json, url, "/commands/system_properties", self._credentials, PROBE_TIMEOUT_S)
         properties = await trio.to_thread.run_sync(request, abandon_on_cancel=True)
         return str(properties.get(f"zookeeper.{DECLARATION_KEY}")).lower() == "true"
+
+
+def _name_servers(ids: set[int], text: str) -> list[str]:
+    """Return one line with the servers ``ids`` and ``text``, or no line if ``ids`` is empty."""
+    names = " and ".join(f"server {each}" for each in sorted(ids))
+    return [f"{names}: {text}"] if ids else []
 
 
 async def answers_strangers(election: Address) -> bool:
