@@ -7,8 +7,12 @@ import pytest
 
 from tests.kit.certificates import Authority, encrypted
 from trioquorum.cli.shared import tls_from_options
+from trioquorum.config import ServerConfig
 from trioquorum.config.security import LinkSettings, TlsSettings
 from trioquorum.errors import ConfigError
+from trioquorum.events import Events
+from trioquorum.server.admin.relay import Relay
+from trioquorum.server.admin.settings import AdminSettings
 from trioquorum.server.tls.contexts import client_context, server_context, trusted_certificates
 from trioquorum.system.net import system_trust
 
@@ -108,7 +112,15 @@ def test_ca_that_is_commented_out_is_not_trusted(tmp_path, ca):
     assert server_context(settings).cert_store_stats()["x509"] == len(trusted_certificates(settings)) == 1
 
 
+def create_relay_context(key):
+    """Return the TLS context of the admin port's relay, on a server that also has a CA of its own."""
+    tls = TlsSettings(key_file=str(key), trust_file=str(Authority(key.parent, "own").file))
+    config = ServerConfig(my_id=0, peers=(), client_addresses=(), data_dir=key.parent, data_log_dir=key.parent, tls=tls)
+    return Relay(config, AdminSettings(host="127.0.0.1", port=0), Events())._context()
+
+
 SYSTEM_USERS = {
+    "relay": create_relay_context,
     "admin client and WebSocket": lambda key: system_trust.create_system_context(),
     "peer": lambda key: client_context(LinkSettings(key_file="", trust_file="", client_auth="none")),
     "command": lambda key: tls_from_options(None, key, None),

@@ -37,6 +37,7 @@ from trioquorum.server.admin.identities import read_logins
 from trioquorum.server.admin.responses import CommandFailed
 from trioquorum.server.admin.settings import DEFAULT_PORTS, AdminSettings, encode_host
 from trioquorum.server.client_port.locality import is_local
+from trioquorum.system.net.system_trust import load_system_cas
 from trioquorum.transport import LOOPBACK_HOSTS
 
 CANNOT_RELAY: Final = 4502
@@ -157,7 +158,7 @@ class Relay:
 
         def create_context(settings: TlsSettings) -> ssl.SSLContext:
             context = client_context(settings)
-            context.load_default_certs()
+            load_system_cas(context)
             context.check_hostname = True
             return context
 
