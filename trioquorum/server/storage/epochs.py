@@ -230,7 +230,7 @@ class Membership:
         return membership
 
     async def remove_initial_lists(self) -> None:
-        """Remove the files of ``initial_lists``, which an earlier version would take for the membership.
+        """Remove the files of ``initial_lists``, which stored data may have, and whose lists outrank no other.
 
         Raises:
             DiskFailed: a removal failed.

@@ -592,6 +592,6 @@ class TxnLog:
         self.closed_end = self.durable_end()
         await self._forget_file()
         if was_open:
-            # An earlier version may append next, and would leave the recorded setting in place.
+            # ZooKeeper may append next, and would leave the recorded setting in place.
             with suppress(DiskFull):
                 await self.completeness.record_force_sync(force_sync=True)
