@@ -225,6 +225,35 @@ def test_move_keeps_a_value_that_changes_meanwhile_and_then_resumes(scene, top):
     assert {path: each[0] for path, each in scene.state(top).items()} == {"": b"", "/new": b"", "/new/a": b"second"}
 
 
+@pytest.mark.parametrize("command", ["copy", "move"])
+@pytest.mark.parametrize("write", ["value", "top", "acl", "recreation", "ephemeral"])
+def test_resumed_copy_keeps_what_a_client_has_written_at_the_target(scene, top, command, write):
+    old, new = f"{top}/old", f"{top}/new"
+
+    async def interrupt_and_write(client):
+        await client.create(f"{old}/a", b"original", parents=True)
+        originals = await read_originals(client, old, new, ReadOptions(), move=command == "move")
+        plan = await plan_copy(client, Caller(), originals, new, move=command == "move")
+        await execute_plan(client, msgspec.structs.replace(plan, steps=plan.transactions()[0]))
+        if write in ("value", "top"):
+            await client.set(new if write == "top" else f"{new}/a", b"theirs")
+        elif write == "acl":
+            await client.set_acl(f"{new}/a", [Acl(31, "ip", "127.0.0.1")])
+        else:
+            await client.delete(f"{new}/a")
+            await client.create(
+                f"{new}/a", b"theirs" if write == "recreation" else b"original", ephemeral=write == "ephemeral"
+            )
+        request = {"do": command, "path": old, "to": new, "go": True, "partial": True}
+        before = await read_subtree(client, top)
+        reply = await trio.to_thread.run_sync(scene.act, request)
+        result = await trio.to_thread.run_sync(scene.run, command, old, new)
+        assert (reply.get("code"), result.exit_code) == (Code.NODEEXISTS, 8), (reply, result.output)
+        assert await read_subtree(client, top) == before
+
+    scene.use(interrupt_and_write)
+
+
 def test_page_actions_have_only_the_users_permissions(scene, top):
     scene.use(lambda client: client.create(f"{top}/private", acl=PRIVATE))
     request = {"do": "export", "path": top}

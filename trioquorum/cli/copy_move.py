@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from trioquorum.bulk.consistent_read import ReadOptions
-from trioquorum.bulk.operations import plan_copy, read_originals, require_complete
+from trioquorum.bulk.operations import plan_copy, read_originals
 from trioquorum.bulk.types import CurrentZnode, Plan
 from trioquorum.cli.command_context import CommandContext
 from trioquorum.cli.interrupts import deferring_interrupts
@@ -50,7 +50,6 @@ def _build_command(name: str, help_text: str) -> Callable[..., Awaitable[None]]:
             elif count_unknown_types(originals):
                 raise ConfigError("nothing was changed; --no-types makes all copies persistent znodes")
             plan = await plan_copy(client, caller, originals, target, move=name == "move", sequences=not no_sequences)
-            require_complete(plan)
             plan.left.update(_list_remaining(originals, plan, is_move=name == "move"))
             runner = PlanRunner(plan, as_json=as_json, everything=everything)
             runner.say(f"The {name} of {path} to {target} {'would' if dry_run else 'will'} {runner.totals()}.")
