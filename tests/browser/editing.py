@@ -8,7 +8,9 @@ from typing import Any
 from playwright.sync_api import Locator, expect
 
 from tests.browser.conftest import RunningEnsemble, Watched
+from trioquorum.bulk.types import UNFINISHED
 from trioquorum.client.blocking import Client
+from trioquorum.wire.records import OPEN_ACL_LIST
 
 WIRE = Path(__file__).with_name("wire.js")
 
@@ -32,6 +34,13 @@ class User:
         self.page.fill("#path", path)
         self.page.keyboard.press("Enter")
         expect(self.page.locator(".znode h2")).to_have_text(path)
+
+    def paste_over_value(self, text: str) -> None:
+        """Select everything in the value's text field, and paste ``text`` from the clipboard."""
+        self.page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+        self.value.press("Control+a")
+        self.page.evaluate("(text) => navigator.clipboard.writeText(text)", text)
+        self.value.press("Control+v")
 
     def trap(self, what: str) -> None:
         """Hold back the ``request`` or the ``reply`` of the next write, or the reply to the next ``read``."""
@@ -63,6 +72,15 @@ class User:
         """Resume a paused peer, and wait until all peers serve."""
         self.order(peer, "resume")
         expect(self.page.locator("#health")).to_have_attribute("data-level", "healthy")
+
+
+def interrupt_move(client: Any, source: str, target: str) -> None:
+    """Create ``source`` with one child, and the result of the first transaction of its move to ``target``."""
+    client.create(f"{source}/child", b"original", parents=True)
+    batch = client.transaction()
+    batch.create(target, acl=[*OPEN_ACL_LIST, UNFINISHED])
+    batch.create(f"{target}/child", b"original")
+    batch.commit()
 
 
 @contextmanager

@@ -110,8 +110,7 @@ def test_saved_value_is_visible_to_other_client(opened: Watched, client: Any, si
     assert client.get(path)[0] == data.encode()
     page.reload()
     page.click(f'.label[data-path="{path}"]')
-    shown = data[: 8 << 10]  # The rest comes on demand.
-    expect(page.locator(".data")).to_have_value(shown)
+    expect(page.locator(".data")).to_have_value(data)
     client.delete(path)
 
 

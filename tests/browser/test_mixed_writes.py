@@ -5,13 +5,14 @@ was not applied, and nothing else has changed. A write that the other client has
 """
 
 import random
+import re
 from collections import deque
 from itertools import count, product
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.browser.editing import User, other_client
+from tests.browser.editing import User, interrupt_move, other_client
 from tests.browser.kit import log_in
 from trioquorum.wire.records import Acl, Perm
 
@@ -29,6 +30,8 @@ After ``pause``, the request reaches a frozen server, which resumes only when th
 
 DETOUR_SHARE = 0.5
 LOGIN_SHARE = 0.25
+PADDINGS = (b"", b"", b" long" * 2200, b" line\n" * 7000)
+"""The endings of values. The editor shows the largest in only one pane."""
 
 OPEN = Acl(Perm.ALL, "world", "anyone")
 IS_TRAPPED_OR_OVER = "(n) => wire.isSprung || document.querySelectorAll('.writes li:not([data-state=pending])')[n - 1]"
@@ -54,7 +57,7 @@ class Mix:
         return found
 
     def create(self, path):
-        data = b"theirs %d" % next(self.numbers)
+        data = b"theirs %d" % next(self.numbers) + self.rng.choice(PADDINGS)
         self.client.create(path, data)
         self.note_created(path, data)
 
@@ -74,8 +77,9 @@ class Mix:
         if action == "acl":
             self.client.set_acl(path, acl)
             return lambda: self.note_set(path, "acl", acl)
-        if action == "value" or (action == "create" and self.client.exists(child)):
-            target = path if action == "value" else child
+        sets_value = action == "value" or (action == "delete" and self.client.exists(path) and self.rng.choice((0, 1)))
+        if sets_value or (action == "create" and self.client.exists(child)):
+            target = path if sets_value else child
             self.client.set(target, data)
             return lambda: self.note_set(target, "value", data)
         target = child if self.client.exists(path) else path
@@ -90,7 +94,8 @@ class Mix:
         user.page.click("#znode-data")
         expect(user.value).to_have_value(self.expected[path]["value"][0].decode())
         if action == "value":
-            user.value.fill(text)
+            text += self.rng.choice(PADDINGS).decode()
+            user.paste_over_value(text)
             return user.button("Save value"), lambda: self.note_set(path, "value", text.encode())
         if action == "create":
             user.page.fill(".child-name", child.rpartition("/")[2])
@@ -128,11 +133,38 @@ class Mix:
         """Log in as another user, who must see nothing of the previous one's drafts and writes."""
         page = self.user.page
         session = page.locator(".at-session", has_text="at peer").inner_text().split()[1]
+        had_login = page.locator(".login .user b").count()
         log_in(page, f"{name}:secret")
         expect(page.locator(".at-session")).not_to_contain_text(session)
         expect(self.user.writes).to_have_count(0)
         assert "mine" not in str(page.locator("textarea").evaluate_all("(all) => all.map((it) => it.value)"))
         self.submitted = 0
+        if had_login:
+            page.go_back()
+            expect(page).to_have_url(re.compile("#tree/$"))
+            expect(page.locator(".znode h2")).to_have_text("/")
+
+    def resume_move(self):
+        """Repeat an interrupted move, after the other client has written at its source, its target or neither."""
+        user, source, target = self.user, f"{self.top}-source", f"{self.top}-target"
+        interrupt_move(self.client, source, target)
+        written = self.rng.choice((None, source, target))
+        if written:
+            self.client.set(f"{written}/child", b"theirs")
+        user.go(source)
+        user.button("Copy or move…").click()
+        user.page.fill("dialog input", target)
+        if written == target:
+            expect(user.page.locator("dialog")).to_contain_text("another value than its original")
+            user.button("Cancel").click()
+        else:
+            user.button("Move 2 znodes").dblclick()
+            self.submitted += 1
+            assert user.outcome(self.submitted) == "saved"
+            expect(user.page.locator(".znode h2")).to_have_text(target)
+        self.client.sync("/")
+        assert self.client.get(f"{target}/child")[0] == (b"theirs" if written else b"original")
+        assert bool(self.client.exists(source)) == (written == target)
 
     def save_in_recording(self):
         """Open a recording while a draft is shown, and try to save that draft."""
@@ -175,7 +207,7 @@ class Mix:
         is_obsolete = rival == "before" or (rival == "recreates" and action != "create")
         peer = user.session_peer()
         user.trap(held)
-        submit.click(click_count=1 if action == "delete" else self.rng.choice((1, 2)))
+        submit.click(click_count=self.rng.choice((1, 2)))
         self.submitted += 1
         user.page.wait_for_function(IS_TRAPPED_OR_OVER, arg=self.submitted)
         is_trapped, note_theirs = user.page.evaluate("wire.isSprung"), None
@@ -220,5 +252,6 @@ def test_every_znode_is_as_the_page_reports(blank, running, seed):
             mix.step(number, action, rival)
             if mix.rng.random() < LOGIN_SHARE:
                 mix.change_user(f"user{number}")
+        mix.resume_move()
         mix.save_in_recording()
     assert [each for each in blank.problems if each.startswith("error")] == []

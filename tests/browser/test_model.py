@@ -333,17 +333,15 @@ def test_bytes_text_and_json_conversions_are_lossless(modules: Page) -> None:
     script = """
         const bytes = await import("/model/bytes.js");
         const all = Uint8Array.from({ length: 256 }, (_, at) => at);
-        const cut = bytes.encoded("aé€😀");
         return [
             bytes.asText(all), bytes.fromHex(bytes.asHex(all)).every((byte, at) => byte === at), bytes.fromHex("0g"),
-            bytes.asText(bytes.encoded("a\\r\\n")), [2, 4, 5, 8, 9, 99].map((size) => bytes.partEnd(cut, 0, size)),
+            bytes.asText(bytes.encoded("a\\r\\n")),
             bytes.asJson('{"id":12345678901234567890,"a":[],"b":{"c":"{[,"},"a":1.0}'),
             bytes.asJson("7"), bytes.asJson("{"),
         ];
     """
-    text, same, wrong, lines, cuts, indented, *none = run(modules, script)
+    text, same, wrong, lines, indented, *none = run(modules, script)
     assert (text, same, wrong, lines) == (None, True, None, "a\r\n")
-    assert cuts == [1, 3, 3, 6, 6, 10]
     assert indented == ('{\n  "id": 12345678901234567890,\n  "a": [],\n  "b": {\n    "c": "{[,"\n  },\n  "a": 1.0\n}')
     assert none == [None, None]
 
@@ -361,7 +359,7 @@ def test_line_endings_are_preserved(modules: Page) -> None:
     """Files from Windows use CR LF, which a text field does not preserve."""
     script = """
         const { ValueEditor } = await import("/views/value.js");
-        const { encoded, asText, partEnd } = await import("/model/bytes.js");
+        const { encoded, asText } = await import("/model/bytes.js");
         const editor = new ValueEditor(() => {});
         const text = editor.root.querySelector(".data");
         const edited = (data, change) => {
@@ -376,15 +374,14 @@ def test_line_endings_are_preserved(modules: Page) -> None:
         return [
             edited("a\\r\\nb\\r\\n", (it) => `${it}c\\n`), edited("a\\nb", (it) => `${it}\\nc`),
             edited("a\\r\\nb\\nc", () => ""),
-            edited("a\\rb", () => ""), partEnd(encoded("abc\\r\\nd"), 0, 4),
+            edited("a\\rb", () => ""),
         ];
     """
-    windows, unix, mixed, old, end = run(modules, script)
+    windows, unix, mixed, old = run(modules, script)
     assert windows == ["a\nb\n", "6 B; lines end with CR LF", "a\r\nb\r\nc\r\n"]
     assert unix == ["a\nb", "3 B", "a\nb\nc"]
     assert mixed == ["a\nb\nc", "6 B; line endings are mixed: edit the bytes", "a\r\nb\nc"]
     assert old[2] == "a\rb"
-    assert end == 3
 
 
 def test_synchronized_follower_is_shown_at_the_start_of_its_epoch(modules):

@@ -44,7 +44,7 @@ def test_old_version_can_be_restored(tree: Watched, client: Any) -> None:
     expect(entries).to_have_count(2)
     expect(entries.first.locator(".went")).to_have_text("-max = 5")
     expect(entries.first.locator(".came")).to_have_text("+max = 500")
-    entries.nth(1).locator("button").click()
+    entries.nth(1).get_by_role("button", name="Put this value back").click()
     page.get_by_role("button", name="Replace the value").click()
     expect(page.locator(".data")).to_have_value("max = 5")
     expect(entries).to_have_count(3)
@@ -107,6 +107,8 @@ def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Wa
     page.get_by_role("button", name="Create it again").click()
     expect_write(page, "was created again")
     assert client.create("/it's/job-", sequence=True) == "/it's/job-0000000012"
+    page.click("#znode-subtree")
+    expect(page.locator(".past-tree .time")).to_have_attribute("max", "27")  # 28 changes, and no placeholder
 
 
 def test_slider_shows_past_subtree_states(tree: Watched, client: Any) -> None:
@@ -141,7 +143,9 @@ def test_deleted_subtree_is_restored_as_it_was_before_its_first_deletion(tree: W
     expect(page.locator(".moment")).to_have_text("/shop just before it was deleted")
     page.click("#znode-history")
     page.get_by_role("button", name="Restore the subtree").click()
-    expect(page.locator("dialog li")).to_have_text([re.compile("3 znodes in /shop, deleted by ")])
+    expect(page.locator("dialog li")).to_have_text(
+        [re.compile("3 znodes in /shop, deleted by "), "create /shop", "create /shop/a", "create /shop/a/b"]
+    )
     assert client.exists("/shop") is None
     page.get_by_role("button", name="Restore 3 znodes").click()
     expect_write(page, "Saved: the deleted znodes of /shop")
@@ -247,28 +251,40 @@ def test_stale_response_does_not_replace_newer_one(modules: Page) -> None:
     assert shown == [2, 2]  # The slider has a third position, just before the deletion.
 
 
-def test_deletion_in_two_stages_is_restored_without_reverting_a_write(tree: Watched, client: Any, running) -> None:
-    paths = [client.create(f"/stages/items/{number}", makepath=True) for number in range(30)]
-    client.create("/stages/color", b"blue")
-    choose(tree, "/stages")
+@pytest.mark.parametrize(("first", "size"), [(20, 30), pytest.param(2000, 3028, marks=pytest.mark.nightly)])
+def test_deletion_in_two_stages_is_restored_without_reverting_a_write(
+    tree: Watched, client: Any, running, first: int, size: int
+) -> None:
+    top = f"/stages{size}"
+    paths = [f"{top}/items/{number}" for number in range(size)]
+    client.create(f"{top}/color", b"blue", makepath=True)
     with Client(running.hosts) as interrupted:
         batch = interrupted.transaction()
-        for path in paths[:20]:
+        for path in (f"{top}/items", *paths):
+            batch.create(path)
+        batch.commit()
+        choose(tree, top)
+        batch = interrupted.transaction()
+        for path in paths[:first]:
             batch.delete(path)
         batch.commit()
-    client.set("/stages/color", b"red")
-    client.delete("/stages", recursive=True)
+    client.set(f"{top}/color", b"red")
+    client.delete(top, recursive=True)
     page = tree.page
     page.click("#znode-history")
     expect(page.locator(".past .burst").first).to_contain_text("Another session continued this deletion.")
     page.get_by_role("button", name="Restore the subtree").click()
     expect(page.locator("dialog li")).to_contain_text(
-        ["20 znodes in /stages/items, deleted by", "13 znodes in /stages,"]
+        [
+            f"{first:,} znodes in {top}/items, deleted by",
+            f"{size - first + 3:,} znodes in {top},",
+            f"create {top}/color",
+        ]
     )
-    page.get_by_role("button", name="Restore 33 znodes").click()
-    expect_write(page, "Saved: the deleted znodes of /stages")
+    page.get_by_role("button", name=f"Restore {size + 3:,} znodes").click()
+    expect_write(page, f"Saved: the deleted znodes of {top}")
     client.sync("/")
-    assert (len(client.get_children("/stages/items")), client.get("/stages/color")[0]) == (30, b"red")
+    assert (len(client.get_children(f"{top}/items")), client.get(f"{top}/color")[0]) == (size, b"red")
 
 
 def test_new_child_gets_the_acl_of_its_parent(tree: Watched, client: Any) -> None:

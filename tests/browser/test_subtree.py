@@ -77,7 +77,7 @@ def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
     client.create("/shop/empty/lock", ephemeral=True)
     press(tree, "Copy or move…")
     expect(dialog).to_contain_text("5 znodes with 17 B of data")
-    expect(dialog.locator("li")).to_have_text("/shop/empty/lock")
+    expect(dialog.get_by_label("Left out").locator("li")).to_have_text("/shop/empty/lock")
     dialog.get_by_role("textbox").fill("/shop/empty")
     expect(dialog).to_contain_text("/shop/empty exists already")
     expect(dialog.get_by_role("button")).to_have_text(["Cancel"])

@@ -1,8 +1,11 @@
 """The page's ACL editor accepts and refuses the same lists as the command."""
 
+import pytest
+
 from tests.bulk.typed_acls import HASHED, LISTS, MISTAKES
 from trioquorum.errors import ConfigError
-from trioquorum.server.admin.acl_rows import parse_rows
+from trioquorum.server.admin.acl_rows import parse_rows, require_valid
+from trioquorum.tree.acl import AclRules
 from trioquorum.wire.records import Acl
 
 
@@ -25,6 +28,11 @@ def test_typed_row_is_saved_as_meant_or_refused():
         ("digest", f"{HASHED}:w"): [(2, "digest", HASHED)],
         ("x509", "CN=a,O=b"): [(1, "x509", "CN=a,O=b")],
         ("ip", "fe80::ca"): [(1, "ip", "fe80::ca")],
+        ("sasl", "sasl:team:Jane Doe:r"): [(1, "sasl", "team:Jane Doe")],
+        ("sasl", "user:password"): None,
+        ("sasl", "user:password:rwcda"): None,
+        ("sasl", "user:password:r,world:anyone:r"): None,
+        ("sasl", "user:"): None,
         ("sasl", ""): None,
         ("sasl", "a,b"): None,
         ("digest", "ann:"): None,
@@ -32,3 +40,18 @@ def test_typed_row_is_saved_as_meant_or_refused():
         ("auth", "billing"): None,
     }
     assert {row: parse(*row) for row in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("scheme", "text", "reason"),
+    [
+        ("world", "all", "is anyone"),
+        ("auth", "", "log in first"),
+        ("ip", "10.0.0.0/33", "an address or a network"),
+        ("x509", "billing", "the subject of a certificate"),
+        ("sasl", "billing", "only the schemes auth, ip, world, x509"),
+    ],
+)
+def test_entry_that_the_servers_reject_gets_a_reason(scheme, text, reason):
+    with pytest.raises(ConfigError, match=reason):
+        require_valid([Acl(1, scheme, text)], [("ip", "127.0.0.1")], AclRules(schemes=frozenset(("ip", "x509"))))

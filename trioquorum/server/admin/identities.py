@@ -46,6 +46,7 @@ class Authenticator:
         self._second_password_log = SecondPasswordLog(events)
         self._settings = auth = config.auth
         self._auth = Authentication(auth, env.nonce, config.super_digest, x509=config.asks_for_certificates)
+        self.acl_rules = self._auth.acl_rules
         self._requires_certificates = requires_certificates(config)
         self._has_superuser = bool(config.super_digest or auth.sasl_super_users or auth.x509_super_user)
 

@@ -1,10 +1,9 @@
 // Converts znode data to and from text, hexadecimal and JSON. Pure.
 
 const NOT_TEXT = /[\0-\x08\x0e-\x1f]/;
-const TAIL_MASK = 0xc0;
-const TAIL = 0x80; // UTF-8 continuation bytes
-const TAILS_MAX = 3;
+const HEX_LINE_BYTES = 512; // A browser lays out the whole line again at every key.
 const DIGITS = Array.from({ length: 256 }, (_, byte) => byte.toString(16).padStart(2, "0"));
+const DIGIT_VALUES = Int8Array.from({ length: 128 }, (_, code) => "0123456789abcdef".indexOf(String.fromCharCode(code).toLowerCase()));
 
 const CR = 13;
 const LF = 10;
@@ -36,14 +35,29 @@ export function lineEnd(bytes) {
   return pairs === ends && pairs === returns ? "\r\n" : "";
 }
 
-export const asHex = (bytes) => Array.from(bytes, (byte) => DIGITS[byte]).join(" ");
+/** Format bytes as words of two hexadecimal digits. */
+export function asHex(bytes) {
+  const lines = [];
+  for (let at = 0; at < bytes.length; at += HEX_LINE_BYTES) {
+    lines.push(Array.from(bytes.subarray(at, at + HEX_LINE_BYTES), (byte) => DIGITS[byte]).join(" "));
+  }
+  return lines.join("\n");
+}
 
 /** Parse words of hexadecimal digits; null if they are invalid. A word has whole bytes, or is a single one like 0x1. */
 export function fromHex(text) {
-  const words = text.split(/\s+/).map((word) => word.replace(/^0x(.+)/i, (_, rest) => rest.padStart(2, "0")));
-  if (words.some((word) => word.length % 2 || /[^0-9a-f]/i.test(word))) return null;
-  const digits = words.join("");
-  return Uint8Array.from({ length: digits.length / 2 }, (_, at) => parseInt(digits.slice(2 * at, 2 * at + 2), 16));
+  const words = text.replace(/(?<!\S)0x(\S+)/gi, (_, rest) => rest.padStart(2, "0"));
+  if (/[^\s0-9a-f]/i.test(words)) return null;
+  const bytes = new Uint8Array(words.length >> 1);
+  let length = 0;
+  for (let at = 0; at < words.length; at++) {
+    const high = DIGIT_VALUES[words.charCodeAt(at)] ?? -1;
+    if (high < 0) continue; // white space
+    const low = DIGIT_VALUES[words.charCodeAt(++at)] ?? -1;
+    if (low < 0) return null;
+    bytes[length++] = high * 16 + low;
+  }
+  return bytes.slice(0, length);
 }
 
 /** Whether two values have the same bytes. */
@@ -78,22 +92,6 @@ export function asJson(text, most = Infinity) {
     if (length > most) return `${parts.join("")}\n…`;
   }
   return parts.join("");
-}
-
-/** The end of a page of at most `size` bytes that starts at `from`; never inside a character or a CR LF. */
-export function partEnd(bytes, from, size) {
-  let end = Math.min(bytes.length, from + size);
-  for (let at = 0; at < TAILS_MAX && end < bytes.length && (bytes[end] & TAIL_MASK) === TAIL; at++) end--;
-  return bytes[end] === LF && bytes[end - 1] === CR && end - 1 > from ? end - 1 : end;
-}
-
-/** A copy of `bytes` with the range from `from` to `to` replaced by `part`. */
-export function spliced(bytes, from, to, part) {
-  const all = new Uint8Array(from + part.length + bytes.length - to);
-  all.set(bytes.subarray(0, from));
-  all.set(part, from);
-  all.set(bytes.subarray(to), from + part.length);
-  return all;
 }
 
 /** A size in readable units. */

@@ -7,14 +7,14 @@ import { button, el } from "./dom.js";
 /** @type {[number, string][]} */
 const PERMISSIONS = [[1, "read"], [2, "write"], [4, "create"], [8, "delete"], [16, "admin"]];
 const ALL = 31;
-const ADMIN = 16;
-const SCHEMES = ["world", "auth", "digest", "ip", "x509", "sasl", "super"];
+const SCHEMES = ["world", "auth", "digest", "ip", "x509", "sasl"];
 /** The digest algorithms of servers: the hash length in bytes, and the Web Crypto name if there is one. */
 const DIGESTS = {
   MD5: [16], SHA1: [20, "SHA-1"], "SHA-1": [20, "SHA-1"], "SHA-224": [28], "SHA-256": [32, "SHA-256"],
   "SHA-384": [48, "SHA-384"], "SHA-512": [64, "SHA-512"], "SHA3-256": [32], "SHA3-384": [48], "SHA3-512": [64],
 };
-export const LOCKED_OUT = "You may lock yourself out: no entry grants the admin permission to everyone or to your login.";
+/** The permissions without which a user cannot see a znode, or cannot correct its ACL. */
+const ESSENTIAL = ["read", "admin"];
 
 export const OPEN_ACL = [{ perms: ALL, scheme: "world", id: "anyone" }];
 export const OWN_ACL = [{ perms: ALL, scheme: "auth", id: "" }];
@@ -42,12 +42,16 @@ export class AclForm {
     }, { "aria-label": "Add an entry" });
     this.root = el("div", { class: "acl" },
       el("table", {}, el("thead", {}, el("tr", {}, heads.map(([name, title]) => el("th", { scope: "col", title, "aria-label": title }, name)))), this.#rows),
-      el("p", { class: "row" }, add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash")));
+      el("p", { class: "row" }, add, el("span", { class: "dim" }, "digest: user:password, which is stored as its hash; sasl: only the user")));
     this.root.addEventListener("input", onInput);
   }
 
   show(/** @type {Entry[]} */ acl) {
     this.#rows.replaceChildren(...acl.map((entry) => this.#row(entry)));
+  }
+
+  preview(/** @type {Entry[]} */ acl) {
+    return el("p", {}, el("span", { class: "dim" }, "Their ACL: "), describeAcl(acl));
   }
 
   snapshot() {
@@ -61,6 +65,7 @@ export class AclForm {
   /** The entries of the table. A row whose scheme and id are unedited stays as the server sent it, whatever it is. */
   async entries() {
     const rows = [...this.#rows.children].map(readRow);
+    if (!rows.length) throw new Error("an ACL needs at least one entry");
     const typed = await Promise.all(rows.filter(({ isTyped }) => isTyped).map(async ({ perms, scheme, id }) => {
       return { perms, scheme, id: scheme === "digest" ? await withoutPassword(id.trim(), this.#digest) : id.trim() };
     }));
@@ -71,7 +76,8 @@ export class AclForm {
   /** The entries to save, once the user has accepted any risk of a lockout. */
   async content() {
     const acl = await this.entries();
-    if (!(await letsChange(acl, this.#session.login, this.#digest)) && !confirm(`${LOCKED_OUT} Save this ACL?`)) throw new Error("you have cancelled it");
+    const warning = await lockoutWarning(acl, this.#session.login, this.#digest);
+    if (warning && !confirm(`${warning} Save this ACL?`)) throw new Error("you have cancelled it");
     return acl;
   }
 
@@ -81,9 +87,13 @@ export class AclForm {
       row.remove();
       this.#onInput();
     };
-    const row = el("tr", {},
-      el("td", {}, el("select", { "aria-label": "Scheme" }, schemes.map((name) => el("option", { selected: name === scheme }, name)))),
-      el("td", {}, el("input", { class: "acl-id", value: id, "aria-label": "Id", size: 16, spellcheck: "false" })),
+    const select = el("select", { "aria-label": "Scheme" }, schemes.map((name) => el("option", { selected: name === scheme }, name)));
+    const field = el("input", { class: "acl-id", value: id, "aria-label": "Id", size: 16, spellcheck: "false" });
+    // An id that the user has not typed belongs to its scheme: `anyone` would otherwise become the name of a SASL user.
+    const followScheme = () => { field.value = { world: "anyone", [scheme]: id }[select.value] ?? ""; };
+    select.addEventListener("input", followScheme);
+    field.addEventListener("input", () => select.removeEventListener("input", followScheme));
+    const row = el("tr", {}, el("td", {}, select), el("td", {}, field),
       PERMISSIONS.map(([bit, name]) => el("td", {}, el("input", { type: "checkbox", value: bit, checked: Boolean(perms & bit), "aria-label": name }))),
       el("td", {}, button("✕", remove, { "aria-label": "Remove this entry", title: "Remove" })));
     return row;
@@ -105,10 +115,13 @@ export async function parseAcl(session, /** @type {Entry[]} */ acl) {
   return (await queryBulk(session, { do: "parse", path: "/", acl })).acl;
 }
 
-/** Whether an ACL is certain to grant ADMIN to a session with this login. */
-export async function letsChange(acl, { scheme: kind, secret, user }, digest) {
+/** The warning for an ACL that is not certain to grant the essential permissions to this login; otherwise "". */
+export async function lockoutWarning(acl, { scheme: kind, secret, user }, digest) {
   const own = kind === "digest" ? await hashed(secret, digest).catch(() => null) : user;
-  return acl.some(({ perms, scheme, id }) => perms & ADMIN && (scheme === "world" || (scheme === "auth" && kind) || (scheme === kind && id === own)));
+  const matching = acl.filter(({ scheme, id }) => scheme === "world" || (scheme === "auth" && kind) || (scheme === kind && id === own));
+  const missing = PERMISSIONS.filter(([bit, name]) => ESSENTIAL.includes(name) && !matching.some(({ perms }) => perms & bit));
+  if (!missing.length) return "";
+  return `You may lock yourself out: no entry grants the ${missing.map(([, name]) => name).join(" or ")} permission to everyone or to your login.`;
 }
 
 /** Describe an ACL in words. */
@@ -126,7 +139,12 @@ async function withoutPassword(text, digest) {
   const hasHash = new RegExp(`^[^:]*:[A-Za-z0-9+/]{${Math.ceil((size * 4) / 3)}}={${(3 - (size % 3)) % 3}}(:|$)`).test(text);
   const [first, ...rest] = text.split(":");
   const isList = SCHEMES.includes(first) && rest.length > 1;
-  return hasHash || isList || !rest.join("") ? text : hashed(text, digest);
+  if (hasHash || isList || !rest.join("")) return text;
+  // In `bob:pw:rwcda`, the end may be permissions or a part of the password, and a hash would hide a wrong guess.
+  if (rest.length > 1) {
+    throw new Error("a digest id is user:password, and the checkboxes give its permissions; if the password has a colon, enter the id that `trioquorum digest USER` prints");
+  }
+  return hashed(text, digest);
 }
 
 /** The id that ZooKeeper stores for `user:password`. */

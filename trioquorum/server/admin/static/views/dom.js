@@ -35,6 +35,21 @@ export function button(text, clicked, attributes = {}) {
   return made;
 }
 
+/**
+ * Ignore the second click of a double click, if it hits another button than the first. The first click may have opened
+ * or closed a dialog, or replaced its button with one that does the opposite. Only buttons within `selector` are affected.
+ */
+export function ignoreStrayClicks(selector) {
+  let first = null;
+  addEventListener("click", (event) => {
+    const clicked = event.target.closest("button");
+    if (event.detail === 1) first = clicked;
+    if (event.detail < 2 || clicked === first || !clicked?.closest(selector)) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }, { capture: true });
+}
+
 /** A row of a `table.cards`. Each cell carries its column's heading, which a narrow screen shows beside the value. */
 export function cardRow(headings, cells) {
   for (const [at, cell] of cells.entries()) cell.dataset.heading = headings[at];

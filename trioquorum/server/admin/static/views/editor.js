@@ -14,6 +14,8 @@ import { FINDING_OUT } from "./write_log.js";
  * @property {HTMLElement} root
  * @property {string} noun "value" or "ACL"
  * @property {(content: any) => void} show
+ * @property {(content: any) => HTMLElement} preview a read-only view of another client's content
+ * @property {(content: any) => void} [recreate] offers to create the deleted znode again, with this content
  * @property {() => ?Uint8Array} snapshot the input in a comparable form; null while it is invalid
  * @property {(content: any) => Uint8Array} snapshotOf the snapshot that the fields would have after `show(content)`
  * @property {() => Promise<any>} content the content that the input stands for; it rejects if that must not be saved
@@ -28,6 +30,7 @@ export class ZnodeEditor {
   #clean; // the form's snapshot without edits
   #isSaving = false;
   #notice = el("div");
+  #noticeKey = ""; // identifies the state of the znode that the notice describes
 
   /**
    * @param {Base} read
@@ -57,9 +60,10 @@ export class ZnodeEditor {
     if (this.#isSaving) return; // Every save ends with a new read.
     if (!this.hasUnsaved || this.#shows(this.#form.snapshotOf(read.content))) return this.#adopt(read);
     const isRecreated = read.czxid !== this.#base.czxid;
-    if (!isRecreated && read.version === this.#base.version) return this.#notice.replaceChildren();
-    this.#warn(isRecreated ? "This znode was deleted and created again meanwhile." : `Another client has changed this ${this.#form.noun} meanwhile.`,
-      button("Show theirs", () => this.#adopt(read)), button("Save mine over it", () => this.#saveOver(read)));
+    if (!isRecreated && read.version === this.#base.version) return this.#clearNotice();
+    const text = isRecreated ? "This znode was deleted and created again meanwhile." : `Another client has changed this ${this.#form.noun} meanwhile.`;
+    const buttons = [button("Discard mine", () => this.#adopt(read)), button("Save mine over it", () => this.#saveOver(read))];
+    this.#warn(`${read.czxid} ${read.version}`, text, buttons, () => el("div", { class: "theirs" }, this.#form.preview(read.content)));
   }
 
   /** Take the error of a newer read. Returns whether the editor stays, because it has edits or the error is temporary. */
@@ -67,7 +71,9 @@ export class ZnodeEditor {
     if (this.#isSaving || isDisconnected(error)) return true;
     if (!this.hasUnsaved) return false;
     const cause = error.code === NO_NODE ? "This znode is deleted." : `This znode cannot be read any more (${error.message}).`;
-    this.#warn(`${cause} Your unsaved ${this.#form.noun} is kept here.`, button("Discard it", () => this.discard()));
+    const buttons = [button("Discard it", () => this.discard())];
+    if (error.code === NO_NODE && this.#form.recreate) buttons.push(button("Create it again…", () => this.#recreate()));
+    this.#warn(cause, `${cause} Your unsaved ${this.#form.noun} is kept here.`, buttons);
     return true;
   }
 
@@ -105,7 +111,7 @@ export class ZnodeEditor {
       const czxid = stat?.czxid ?? base.czxid;
       this.#base = Object.freeze({ path: base.path, czxid, version: base.version + 1, content });
       this.#clean = snapshot;
-      this.#notice.replaceChildren();
+      this.#clearNotice();
       if (zxid) follower.follow(name, zxid, sent_ms, Date.now());
       if (czxid !== base.czxid) return `Another client had just created this znode again. The History tab has the ${form.noun} that was replaced`;
     });
@@ -114,11 +120,15 @@ export class ZnodeEditor {
     changed(base.path);
   }
 
+  async #recreate() {
+    if (this.#form.snapshot()) this.#form.recreate(await this.#form.content());
+  }
+
   #adopt(/** @type {Base} */ read) {
     if (!this.#base || !this.#shows(this.#form.snapshotOf(read.content))) this.#form.show(read.content);
     this.#base = read;
     this.#clean = this.#form.snapshot();
-    this.#notice.replaceChildren();
+    this.#clearNotice();
     this.#updateButton();
   }
 
@@ -127,8 +137,16 @@ export class ZnodeEditor {
     return shown !== null && isSame(shown, snapshot);
   }
 
-  #warn(text, ...buttons) {
-    this.#notice.replaceChildren(el("p", { class: "problem row", role: "alert" }, text, buttons));
+  /** Show a notice, unless it is shown already: the user may be reading its details, or about to click a button. */
+  #warn(key, text, buttons, createDetails = () => el("div")) {
+    if (key === this.#noticeKey) return;
+    this.#noticeKey = key;
+    this.#notice.replaceChildren(el("p", { class: "problem row", role: "alert" }, text, buttons), createDetails());
+  }
+
+  #clearNotice() {
+    this.#noticeKey = "";
+    this.#notice.replaceChildren();
   }
 
   #updateButton() {

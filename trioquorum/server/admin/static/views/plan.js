@@ -1,8 +1,10 @@
 // A dialog that previews an operation, then runs it, and can cancel it.
+import { visible } from "../model/paths.js";
 import { button, el } from "./dom.js";
 import { asSentence } from "./write_log.js";
 
-const LISTED = 5; // lines
+export const LISTED_MAX = 100; // items of a list, as in admin/subtrees.py
+export const STEPS = { delete: "delete", set: "set the value of", acl: "set the ACL of", create: "create" };
 const TYPING_MS = 300;
 
 export const znodes = (count) => `${count.toLocaleString("en")} ${count === 1 ? "znode" : "znodes"}`;
@@ -15,7 +17,31 @@ export const znodes = (count) => `${count.toLocaleString("en")} ${count === 1 ? 
  * @typedef {{label: string, look?: string, subject?: string, run: (progress: Progress) => Promise<string | void>}} Action
  */
 
-/** @typedef {{said: string, lines?: string[], total?: number, actions: Action[]}} Preview `lines` may be the first of `total`. */
+/** @typedef {{title: string, items: (string | HTMLElement)[], total?: number}} List `items` may be the first of `total`. */
+
+/** @typedef {{said: string, lists?: List[], actions: Action[]}} Preview A list without items is not shown. */
+
+/**
+ * The writes of a plan from `planBulk`, each with its path.
+ * @returns {List}
+ */
+export function listSteps({ examples, counts }, name = "The plan") {
+  const total = Object.values(counts).reduce((sum, each) => sum + each, 0);
+  return { title: `${name} has ${total.toLocaleString("en")} ${total === 1 ? "step" : "steps"}:`, items: examples.map(([kind, path]) => `${STEPS[kind]} ${visible(path)}`), total };
+}
+
+/**
+ * The znodes that a plan must skip, each with its reason.
+ * @returns {List}
+ */
+export const listSkipped = ({ reasons, failed }, title = `${znodes(failed)} will be skipped:`) =>
+  ({ title, items: reasons.map(([path, reason]) => `${visible(path)}: ${reason}`), total: failed });
+
+function renderList(/** @type {List} */ { title, items, total = items.length }) {
+  const rows = items.slice(0, LISTED_MAX).map((item) => el("li", {}, item));
+  if (total > rows.length) rows.push(el("li", { class: "dim" }, `and ${(total - rows.length).toLocaleString("en")} more`));
+  return el("section", {}, el("p", {}, title), el("ul", { class: "mono examples", tabindex: 0, "aria-label": title }, rows));
+}
 
 /**
  * Open the dialog. `prepare` returns the preview, and is called again when one of `fields` changes.
@@ -32,7 +58,7 @@ class PlanDialog {
   #dialog;
   #form;
   #said = el("p", { role: "status" });
-  #lines = el("ul", { class: "mono examples" });
+  #lists = el("div");
   #actions = el("span", { class: "row" });
   #close = button("Cancel", () => { if (!this.#interrupt()) this.#dialog.close(); });
   #stop = new AbortController();
@@ -44,7 +70,7 @@ class PlanDialog {
     this.#writes = writes;
     this.#form = el("fieldset", { class: "plan-fields", hidden: !fields.length }, fields);
     this.#dialog = el("dialog", { "aria-labelledby": "plan-title", class: "plan" }, el("h2", { id: "plan-title", class: "path" }, title),
-      this.#form, this.#said, this.#lines, el("div", { class: "row" }, el("span", { class: "grow" }), this.#close, this.#actions));
+      this.#form, this.#said, this.#lists, el("div", { class: "row" }, el("span", { class: "grow" }), this.#close, this.#actions));
     this.#form.addEventListener("input", () => {
       this.#reset();
       this.#typing = setTimeout(() => this.#preview(), TYPING_MS);
@@ -75,7 +101,7 @@ class PlanDialog {
     clearTimeout(this.#typing);
     this.#stop.abort();
     const stop = this.#stop = new AbortController();
-    for (const part of [this.#actions, this.#lines]) part.replaceChildren();
+    for (const part of [this.#actions, this.#lists]) part.replaceChildren();
     this.#said.classList.remove("problem");
     return { signal: stop.signal, say: (text) => { if (stop === this.#stop) this.#said.textContent = text; } };
   }
@@ -84,11 +110,10 @@ class PlanDialog {
     const progress = this.#reset();
     progress.say("Checking…");
     try {
-      const { said, lines = [], total = lines.length, actions } = await this.#prepare(progress);
+      const { said, lists = [], actions } = await this.#prepare(progress);
       if (progress.signal.aborted) return;
       progress.say(said);
-      this.#lines.append(...lines.slice(0, LISTED).map((line) => el("li", {}, line)));
-      if (total > LISTED) this.#lines.append(el("li", { class: "dim" }, `and ${(total - LISTED).toLocaleString("en")} more`));
+      this.#lists.append(...lists.filter(({ items }) => items.length).map(renderList));
       this.#actions.append(...actions.map((action) => button(action.label, () => this.#run(action), { class: action.look ?? "main" })));
     } catch (error) {
       if (!progress.signal.aborted) this.#fail(error);

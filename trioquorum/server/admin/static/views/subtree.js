@@ -1,7 +1,7 @@
 // Subtree operations: delete, copy, move, export, import, and setting one ACL on all nodes.
-import { letsChange, LOCKED_OUT } from "./acl.js";
+import { lockoutWarning } from "./acl.js";
 import { button, download, el } from "./dom.js";
-import { AclQuestion, openPlan, znodes } from "./plan.js";
+import { AclQuestion, listSkipped, listSteps, openPlan, znodes } from "./plan.js";
 import { sizeText } from "../model/bytes.js";
 import { asAddress, nameOf, parentOf, typed, visible } from "../model/paths.js";
 import { planBulk, queryBulk } from "../net/bulk.js";
@@ -54,29 +54,33 @@ export function askDeletion({ path, czxid }, /** @type {TreeContext} */ context)
       return isRecreated ? "That znode is gone, but another client has created one with the same path" : `${znodes(plan.changed)} deleted`;
     };
     return {
-      said: below ? `This also deletes the ${znodes(below)} below it:` : "There is nothing below it.",
-      lines: plan.examples.map(([, each]) => each).filter((each) => each !== path).map(visible),
-      total: below,
+      said: below ? `This also deletes the ${znodes(below)} below it.` : "There is nothing below it.",
+      lists: [listSteps(plan)],
       actions: [{ label: `Delete ${znodes(plan.changed)}`, look: "danger", subject: `the deletion of ${visible(path)}`, run }],
     };
   };
   openPlan({ title: `Delete ${visible(path)}?`, prepare }, writes);
 }
 
-/** A field for a path. An unedited value is used as it is: its names may begin or end with blanks. */
+/** A field for a path. An unedited value is used as it is: its names may begin or end with blanks. Reading an empty one throws. */
 function targetField(path) {
   const field = el("input", { value: path, class: "mono", spellcheck: "false", autocomplete: "off", autocapitalize: "off", size: 40 });
   const first = field.value;
-  return { root: el("label", {}, "To ", field), get path() { return field.value === first ? path : typed(field.value); } };
+  return {
+    root: el("label", {}, "To ", field),
+    get path() {
+      if (!field.value.trim()) throw new Error("enter the path of the target; the root is /");
+      return field.value === first ? path : typed(field.value);
+    },
+  };
 }
 
 const go = (path) => { location.hash = `tree${asAddress(path)}`; };
 
 /** Describe the result of `copyable` in a sentence. */
-function inWords({ nodes, bytes, ephemerals }) {
-  const out = ephemerals.length ? ` Left out, since they belong to the sessions of clients: ${znodes(ephemerals.length).replace("znode", "ephemeral znode")}.` : "";
-  return `${znodes(nodes.length)} with ${sizeText(bytes)} of data.${out}`;
-}
+const inWords = ({ nodes, bytes }) => `${znodes(nodes.length)} with ${sizeText(bytes)} of data.`;
+
+const listEphemerals = ({ ephemerals }) => ({ title: "Left out, because ephemeral znodes belong to the sessions of clients:", items: ephemerals.map(visible) });
 
 const count = (session, path, { signal, say }) => survey(session, path, { signal, told: (found) => say(`${znodes(found)} counted…`) });
 
@@ -84,11 +88,13 @@ function askCopy(path, /** @type {TreeContext} */ context) {
   const { session, writes } = context;
   const target = targetField(`${path}-copy`);
   const prepare = async (progress) => {
-    const found = copyable(await count(session, path, progress));
     const to = target.path;
+    const found = copyable(await count(session, path, progress));
+    const lists = [listEphemerals(found)];
     const offer = async (verb, participle, look) => {
       const request = { do: verb.toLowerCase(), path, to };
       const plan = await planBulk(session, request, progress);
+      lists.push(listSteps(plan, `The ${request.do}`));
       // A finished copy cannot be planned again, because its target exists, or its source is gone.
       const isDone = () => queryBulk(session, request).then(() => false, (error) => {
         if (error.code === NODE_EXISTS || (error.code === NO_NODE && verb === "Move")) return true;
@@ -103,13 +109,13 @@ function askCopy(path, /** @type {TreeContext} */ context) {
       return { label: `${verb} ${size}`, look, subject: `the ${request.do} of ${visible(path)}`, run };
     };
     const actions = [await offer("Copy", "copied", "main")];
-    let remark = found.ephemerals.length ? " A move leaves them, and the znodes above them, where they are." : "";
+    let remark = found.ephemerals.length ? " A move leaves ephemeral znodes, and the znodes above them, where they are." : "";
     try {
       actions.push(await offer("Move", "moved", ""));
     } catch (error) {
       remark = ` It cannot be moved: ${error.message}.`;
     }
-    return { said: inWords(found) + remark, lines: found.ephemerals.map(visible), actions };
+    return { said: inWords(found) + remark, lists, actions };
   };
   openPlan({ title: `Copy or move ${visible(path)}`, fields: [target.root], prepare }, writes);
 }
@@ -123,7 +129,7 @@ function askExport(path, /** @type {TreeContext} */ { session, writes, toast }) 
   };
   const prepare = async (progress) => {
     const found = copyable(await count(session, path, progress));
-    return { said: inWords(found), lines: found.ephemerals.map(visible), actions: [{ label: `Export ${znodes(found.nodes.length)}`, run }] };
+    return { said: inWords(found), lists: [listEphemerals(found)], actions: [{ label: `Export ${znodes(found.nodes.length)}`, run }] };
   };
   openPlan({ title: `Export ${visible(path)}`, prepare }, writes);
 }
@@ -135,25 +141,23 @@ export function askAcl({ path, czxid }, readEntries, onSaved, /** @type {TreeCon
     const acl = await readEntries();
     const plan = await planBulk(session, { do: "acl", path, acl }, progress);
     requireSameZnode(czxid, (await readAcl(session, path)).czxid);
-    if (plan.failed) return { said: `The ACLs of ${znodes(plan.failed)} cannot be changed:`, lines: reasonsOf(plan), total: plan.failed, actions: [] };
+    if (plan.failed) return { said: "", lists: [listSkipped(plan, `The ACLs of ${znodes(plan.failed)} cannot be changed:`)], actions: [] };
     if (!plan.steps) return { said: "All of them have this ACL already.", actions: [] };
-    const isSafe = await letsChange(acl, session.login, digest);
+    const warning = await lockoutWarning(acl, session.login, digest);
     const run = async (running) => {
       await refreshing(plan.apply(running), [path], context);
       onSaved();
       return `${znodes(plan.changed)} ${plan.changed === 1 ? "has" : "have"} the new ACL`;
     };
-    const label = `${isSafe ? "Save" : "Save anyway"} for ${znodes(plan.changed)}`;
+    const label = `${warning ? "Save anyway" : "Save"} for ${znodes(plan.changed)}`;
     return {
-      said: `This replaces the ACLs of ${znodes(plan.changed)}.${isSafe ? "" : ` ${LOCKED_OUT}`}`,
-      actions: [{ label, look: isSafe ? "main" : "danger", subject: `the ACLs of ${visible(path)} and its descendants`, run }],
+      said: `This replaces the ACLs of ${znodes(plan.changed)}. ${warning}`,
+      lists: [listSteps(plan)],
+      actions: [{ label, look: warning ? "danger" : "main", subject: `the ACLs of ${visible(path)} and its descendants`, run }],
     };
   };
   openPlan({ title: `The same ACL for ${visible(path)} and all below it`, prepare }, writes);
 }
-
-/** The znodes that a plan must skip, each with its reason. */
-export const reasonsOf = ({ reasons }) => reasons.map(([path, reason]) => `${visible(path)}: ${reason}`);
 
 async function askImport(path, file, /** @type {TreeContext} */ context) {
   const { session, writes } = context;
@@ -180,10 +184,10 @@ async function askImport(path, file, /** @type {TreeContext} */ context) {
     };
     const replaced = changed - (counts.create ?? 0);
     const said = [`${znodes(first.znodes)} in the file.`, replaced ? `${znodes(replaced)} will be overwritten.` : "",
-      failed ? `${znodes(failed)} will be skipped:` : "", steps || failed ? "" : "Nothing would change."];
+      steps || failed ? "" : "Nothing would change."];
     const label = `${changed ? `Import ${znodes(changed)}` : "Finish the import"}${failed ? `, skip ${failed.toLocaleString("en")}` : ""}`;
     const actions = steps ? [{ label, look: replaced ? "danger" : "main", subject: `the import of ${visible(file.name)}`, run }] : [];
-    return { said: said.filter(Boolean).join(" "), lines: reasonsOf(plan), total: failed, actions };
+    return { said: said.filter(Boolean).join(" "), lists: [listSkipped(plan), listSteps(plan)], actions };
   };
   const fields = [target.root, el("label", {}, overwrite, "Overwrite what exists"), question.root];
   openPlan({ title, fields, prepare: (progress) => preview(progress).catch((error) => question.askIfNeeded(error)) }, writes);

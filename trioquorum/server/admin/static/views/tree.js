@@ -4,10 +4,12 @@ import { Login } from "../net/login.js";
 import { ownAdmin } from "../net/routes.js";
 import { Session } from "../net/session.js";
 import { ofAddress, visible } from "../model/paths.js";
-import { button, el } from "./dom.js";
+import { peersText } from "../model/words.js";
+import { button, el, ignoreStrayClicks } from "./dom.js";
 import { styled } from "./event_text.js";
 import { Follower } from "./follow.js";
 import { TreeBrowser } from "./tree_browser.js";
+import { Visits } from "./visits.js";
 import { asSentence } from "./write_log.js";
 
 const NOT_PRIVATE = "the password was not sent: a SASL login needs HTTPS or loopback. Give the admin port an https:// address, or use an SSH tunnel";
@@ -15,6 +17,7 @@ const UNSAVED = "Some of your changes in the Tree tab are not saved, or their ou
 
 export function mount(root, context) {
   styled("views/tree.css");
+  ignoreStrayClicks(".view-tree, .plan");
   const tab = new TreeTab(root, context);
   context.mayEndSession = () => tab.mayEndSession();
   context.traceWrite = (text) => tab.traceWrite(text);
@@ -27,6 +30,8 @@ class TreeTab {
   #browser = null;
   #via = el("select", { "aria-label": "Peer to connect to" });
   #foot = el("div", { class: "row foot" }, el("label", {}, "At ", this.#via));
+  #unusable = el("span", { class: "unusable-peers", role: "status" });
+  #visits = new Visits();
   #follower;
   #trace;
   #loginForm;
@@ -43,6 +48,7 @@ class TreeTab {
     let known = "";
     model.addEventListener("change", () => {
       this.#browser?.updateNote();
+      this.#showUnusablePeers();
       const ids = model.members.map(({ id }) => id);
       if (known === ids.join()) return;
       known = ids.join();
@@ -59,6 +65,8 @@ class TreeTab {
   shown(isShown, address) {
     if (!isShown) return;
     const browser = this.#open();
+    if (this.#visits.isForeign) return this.#showRoot();
+    this.#visits.claim();
     const path = ofAddress(address);
     if (path !== null) browser?.reveal(path);
   }
@@ -76,6 +84,16 @@ class TreeTab {
   #open() {
     if (!this.#browser && !this.#context.model.recording) this.#use(this.#connect());
     return this.#browser;
+  }
+
+  /** Say which peers the diagram shows, but the current login cannot use, and why. */
+  #showUnusablePeers() {
+    const { feeds } = this.#context;
+    const login = this.#browser?.session.login;
+    const groups = Map.groupBy(login ? feeds.heard() : [], (id) => feeds.obstacleFor(id, login));
+    groups.delete("");
+    const text = [...groups].map(([reason, ids]) => `This tab cannot use ${peersText(ids)}, because ${reason}.`).join(" ");
+    if (this.#unusable.textContent !== text) this.#unusable.textContent = text;
   }
 
   #connect(scheme = "", secret = "") {
@@ -114,12 +132,22 @@ class TreeTab {
     const browser = this.#browser = new TreeBrowser(session, this.#context, this.#follower, this.#loginForm.root);
     this.#loginForm.show(session.login);
     this.#foot.before(browser.root);
-    this.#foot.append(browser.status);
+    this.#foot.append(browser.status, this.#unusable);
     this.#foot.after(browser.writes.root);
+    this.#showUnusablePeers();
+    this.#visits.begin(session.login);
     if (!previous?.path) return;
     // Even the name of the selected znode may be a secret of the previous user.
-    if (["", session.login.user].includes(previous.session.login.user)) browser.reveal(previous.path);
-    else location.replace("#tree/");
+    if (!["", session.login.user].includes(previous.session.login.user)) return this.#showRoot();
+    this.#visits.claim();
+    browser.reveal(previous.path);
+  }
+
+  /** Replace the current entry of the browser's history with the root. */
+  #showRoot() {
+    location.replace("#tree/");
+    this.#visits.claim();
+    this.#browser?.reveal("/"); // There is no hashchange event if the entry was the root already.
   }
 
   #close() {

@@ -8,8 +8,9 @@ import { AclForm, describeAcl } from "./acl.js";
 import { CreationForm } from "./creation.js";
 import { button, download, el } from "./dom.js";
 import { ZnodeEditor } from "./editor.js";
+import { askDraft } from "./restore.js";
 import { askAcl, askDeletion, subtreeButtons } from "./subtree.js";
-import { ValueEditor } from "./value.js";
+import { ValueEditor, valuePreview } from "./value.js";
 import { asSentence } from "./write_log.js";
 
 const reading = () => el("p", { class: "dim" }, "Reading…");
@@ -81,7 +82,7 @@ export class ZnodePanel {
 
   #createValueEditor(read) {
     const [path, context] = [this.#path, this.#context];
-    const editor = new ZnodeEditor(read, valueForm, context);
+    const editor = new ZnodeEditor(read, (onInput) => valueForm(onInput, (bytes) => askDraft(path, bytes, context)), context);
     editor.saveButton.classList.add("main");
     const watch = button("", () => {
       this.isWatched = !this.isWatched;
@@ -120,12 +121,14 @@ export class ZnodePanel {
 }
 
 /** @returns {import("./editor.js").Form} */
-function valueForm(onInput) {
+function valueForm(onInput, recreate) {
   const fields = new ValueEditor(onInput);
   return {
     root: fields.root,
     noun: "value",
     show: (bytes) => fields.show(bytes),
+    preview: valuePreview,
+    recreate,
     snapshot: () => fields.bytes,
     snapshotOf: (bytes) => bytes,
     content: async () => fields.bytes,
