@@ -4,7 +4,7 @@ import random
 import socket
 import struct
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -29,6 +29,7 @@ from trioquorum.wire.election import (
     Notification,
     decode_java_hello,
     decode_java_notification,
+    decode_notification,
     encode_hello,
     encode_java_hello,
     encode_java_notification,
@@ -195,12 +196,15 @@ async def test_peer_at_a_new_address_is_not_refused(moved: int, sasl: str | None
 
 
 @pytest.mark.realtime
-async def test_initial_message_that_is_not_zookeepers_is_refused() -> None:
+async def test_native_hello_selects_native_protocol() -> None:
     async with one_peer() as peer:
-        caller = await peer.dial()
-        await caller.send_all(framed(encode_hello(Hello(3, f"tcp://{HOST}:{peer.ports[3]}"))))
-        with trio.fail_after(WITHIN_S), suppress(trio.BrokenResourceError):
-            assert await caller.receive_some(1) == b""
+        old = await peer.dial()
+        await old.send_all(framed(encode_hello(Hello(3, f"tcp://{HOST}:{peer.ports[3]}"))))
+        await old.send_all(framed(encode_notification(note(3))))
+        assert await peer.mesh.receive() == (3, note(3))
+        assert not peer.dialects.is_java(3)
+        peer.mesh.send(3, note(2))
+        assert decode_notification(await read_frame(old)) == note(2)
 
 
 @pytest.mark.realtime
