@@ -108,18 +108,18 @@ def test_refused_copy_names_its_cause_and_writes_nothing(tree: Watched, client: 
     expect(tree.page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])
 
 
-REFUSE_NEW_FIELD = """() => {
+ADD_UNKNOWN_FIELD = """() => {
     const { send } = WebSocket.prototype;
     WebSocket.prototype.send = function (data) {
-        send.call(this, typeof data === "string" ? data.replace('"confirmed":', '"of_another_release":') : data);
+        send.call(this, typeof data === "string" ? data.replace('"go":', '"of_another_release":true,"go":') : data);
     };
 }"""
-"""Makes the peer refuse the field ``confirmed``, as one of release 0.10.0 does."""
+"""Makes the page's requests look like those of a later release."""
 
 
 @pytest.mark.parametrize("action", ["Copy or move…", "Delete…"])
-def test_peer_that_cannot_confirm_a_plan_is_offered_no_write(tree: Watched, action: str) -> None:
-    tree.page.evaluate(REFUSE_NEW_FIELD)
+def test_peer_that_refuses_a_field_is_offered_no_write(tree: Watched, action: str) -> None:
+    tree.page.evaluate(ADD_UNKNOWN_FIELD)
     press(tree, action)
     expect(tree.page.locator("dialog")).to_contain_text("different releases; select another peer", timeout=20_000)
     expect(tree.page.locator("dialog").get_by_role("button")).to_have_text(["Cancel"])

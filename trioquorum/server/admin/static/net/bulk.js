@@ -36,8 +36,7 @@ export function queryBulk(session, request, options = {}) {
  */
 export async function planBulk(session, request, options = {}) {
   const { upload } = options;
-  // A peer that cannot confirm plans refuses this field. It would otherwise apply a plan that the user has not seen.
-  const plan = await queryBulk(session, { ...request, confirmed: "" }, options);
+  const plan = await queryBulk(session, request, options);
   const replan = () => queryBulk(session, request, { upload });
   const apply = async (running, isDone = async () => !(await replan()).steps) => {
     let writer = null;
