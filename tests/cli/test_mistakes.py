@@ -35,6 +35,8 @@ def run(tmp_path, monkeypatch):
     [
         ("start", "`trioquorum serve` starts a server"),
         ("deleteall /a", "--recursive"),
+        ("addWatch /a", "`trioquorum follow PATH`"),
+        ("addauth digest name:password", "--auth-file"),
         ("peers.toml", "serve --id N --peers peers.toml"),
         ("--id 2 --peers peers.toml", "trioquorum serve --id 2 --peers peers.toml"),
         ("serve peers.toml", "trioquorum serve --id 2 --peers peers.toml"),

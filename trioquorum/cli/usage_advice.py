@@ -29,6 +29,8 @@ _COMMANDS: Final = {
     "upconfig apply push": "`trioquorum deploy DIRECTORY PATH` writes a directory's files to a subtree",
     "getacl setacl": "`trioquorum acl PATH` shows and changes an ACL",
     "setquota listquota delquota": "`trioquorum quota PATH` shows and changes a quota",
+    "addwatch": "`trioquorum follow PATH` prints every change to a subtree",
+    "addauth": "--auth-file gives your identity, and so does `login digest name:password` at the prompt",
     "bench benchmark": "run `python -m bench list` in a checkout",
     "test": "`trioquorum run -- COMMAND` runs your tests against a fresh server",
 }
