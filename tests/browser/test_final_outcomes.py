@@ -6,7 +6,7 @@ import signal
 import pytest
 from playwright.sync_api import expect
 
-from tests.browser.editing import User, other_client
+from tests.browser.editing import User, interrupt_move, other_client
 from tests.kit.launcher import wait_until
 from trioquorum.client.blocking import Client
 
@@ -69,6 +69,38 @@ def test_delayed_message_deletes_nothing_after_not_saved(blank, running, held_fr
         user.page.evaluate("heal()")
         client.sync("/")
         assert client.exists(path)
+
+
+@pytest.mark.parametrize("action", ["Copy", "Move"])
+def test_stopped_copy_that_cannot_be_resumed_is_not_reported_as_saved(blank, running, action):
+    user, source, target = User(blank, running), f"/source-{action}", f"/target-{action}"
+    with other_client(running) as client:
+        interrupt_move(client, source, target)
+        client.create(f"{source}/not-copied")
+        user.page.evaluate(PARTITION, 1)
+        user.go(source)
+        user.button("Copy or move…").click()
+        user.page.fill("dialog input", target)
+        user.button(f"{action} 1 znode").click()
+        user.page.wait_for_function("() => window.unsent?.length")
+        client.set(f"{target}/child", b"written since")
+        user.page.evaluate("delete cutOff.close")  # The peer would otherwise wait for its idle timeout.
+        user.button("Stop").click()
+        assert (user.outcome(1), client.exists(f"{target}/not-copied")) == ("unknown", None)
+        expect(user.writes.first).to_contain_text(f"{target}/child has another value than its original")
+
+
+def test_finished_copy_whose_reply_is_lost_is_reported_as_saved(blank, running):
+    user = User(blank, running)
+    with other_client(running) as client:
+        client.create("/finished")
+        user.go("/finished")
+        user.button("Copy or move…").click()
+        user.trap("reply")
+        user.button("Copy 1 znode").click()
+        user.wait_trapped()
+        user.page.evaluate("wire.cut()")
+        assert user.outcome(1) == "saved"
 
 
 def test_frozen_peer_commits_no_batch_after_the_report(blank, running):

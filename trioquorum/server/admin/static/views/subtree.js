@@ -96,8 +96,10 @@ function askCopy(path, /** @type {TreeContext} */ context) {
       const plan = await planBulk(session, request, progress);
       lists.push(listSteps(plan, `The ${request.do}`));
       // A finished copy cannot be planned again, because its target exists, or its source is gone.
+      // An unfinished copy that differs from its original is refused with the same code, so the message decides.
       const isDone = () => queryBulk(session, request).then(() => false, (error) => {
-        if (error.code === NODE_EXISTS || (error.code === NO_NODE && verb === "Move")) return true;
+        const isFinished = error.code === NODE_EXISTS && error.message.startsWith(`${to} exists already;`); // as in bulk/operations.py
+        if (isFinished || (error.code === NO_NODE && verb === "Move")) return true;
         throw error;
       });
       const size = znodes(plan.counts.create ?? found.nodes.length);
