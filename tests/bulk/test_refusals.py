@@ -254,6 +254,26 @@ def test_resumed_copy_keeps_what_a_client_has_written_at_the_target(scene, top, 
     scene.use(interrupt_and_write)
 
 
+def test_advice_for_a_refused_move_keeps_the_znodes_that_are_moved_already(scene, top):
+    old, new = f"{top}/old", f"{top}/new"
+
+    async def interrupt_and_write(client):
+        await client.create(f"{old}/a/moved", b"only copy", parents=True)
+        originals = await read_originals(client, old, new, ReadOptions(), move=True)
+        plan = await plan_copy(client, Caller(), originals, new, move=True)
+        await execute_plan(client, msgspec.structs.replace(plan, steps=plan.transactions()[0]))
+        await client.delete(f"{old}/a/moved")
+        await client.set(f"{new}/a", b"theirs")
+
+    scene.use(interrupt_and_write)
+    result = scene.run("move", old, new)
+    assert (result.exit_code, "delete" in result.stderr) == (8, False), result.stderr
+    scene.use(lambda client: client.set(f"{old}/a", b"theirs"))
+    assert scene.run("move", old, new).exit_code == 0
+    values = {path: each[0] for path, each in scene.state(top).items()}
+    assert values == {"": b"", "/new": b"", "/new/a": b"theirs", "/new/a/moved": b"only copy"}
+
+
 def test_page_actions_have_only_the_users_permissions(scene, top):
     scene.use(lambda client: client.create(f"{top}/private", acl=PRIVATE))
     request = {"do": "export", "path": top}
