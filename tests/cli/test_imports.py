@@ -32,7 +32,7 @@ XML = ["javaproperties", "xml"]
 ADMIN = [
     each.name for each in iter_modules(admin.__path__, f"{admin.__name__}.") if each.name != admin_settings.__name__
 ]
-WEBSOCKET = ["trio_websocket", "wsproto", "trioquorum_transports.websocket"]
+WEBSOCKET = ["trio_websocket", "websockets", "wsproto", "trioquorum_transports.websocket"]
 NOT_IN_A_PLAIN_PEER = [*NEVER, *XML, *TLS, *ADMIN, *WEBSOCKET, "h11", "trioquorum.tools", "trioquorum.config.zookeeper"]
 NOT_IN_LS = [
     *NEVER,
@@ -94,6 +94,22 @@ def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
     for i, offset in started.items():
         assert re.findall(rb"importing (.*)", ensemble.log(i).read_bytes()[offset:]) == []
         assert loaded(ensemble.log(i).read_text(), [*NOT_IN_A_PLAIN_PEER, "anyio", "trioquorum.client"]) == []
+
+
+@pytest.mark.long
+def test_peers_with_websocket_links_import_nothing_while_they_run(tmp_path):
+    with ReportingEnsemble(tmp_path, scheme="ws").start() as ensemble:
+        ensemble.wait_serving()
+        started = {i: ensemble.log(i).stat().st_size for i in ensemble.ids}
+        run(MAIN, "create", "/a", "--hosts", ensemble.hosts)
+        ensemble.stop(ensemble.leader())
+        ensemble.leader()
+        for i in list(ensemble.processes):
+            ensemble.stop(i)
+    for i, offset in started.items():
+        assert re.findall(rb"importing (.*)", ensemble.log(i).read_bytes()[offset:]) == []
+        assert loaded(ensemble.log(i).read_text(), ["websockets.protocol"])
+        assert loaded(ensemble.log(i).read_text(), ["asyncio"]) == []
 
 
 def test_forbidden_modules_exist():
