@@ -8,13 +8,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-import anyio
 import pytest
 
 import trioquorum.client
 from tests.kit.launcher import WITHIN_S
 from tests.project.docs.pages import read
-from trioquorum.client import Acl, Code, Perm, RequestFailed, State, TimedOut, TransactionFailed, blocking, connect_tcp
+from trioquorum.client import Acl, Code, Perm, RequestFailed, State, TimedOut, TransactionFailed, blocking
 from trioquorum.testing import ZooKeeper
 
 pytestmark = pytest.mark.realtime
@@ -200,13 +199,10 @@ def set_hosts(p):
 
 
 @row("get_async")
-def async_call(p):
-    async def main():
-        async with connect_tcp(p.zookeeper.hosts) as client:
-            return await p.run(0, client=client)
-
-    p.client.create(p.path, b"1")
-    assert anyio.run(main)[0] == b"1"
+def many_calls(p):
+    stat = p.client.create2(p.path, b"1")[1]
+    assert p.run(0, paths=[p.path] * 2) == [(b"1", stat)] * 2
+    assert p.run(1) == [(b"1", stat)]
 
 
 @row("retry")
