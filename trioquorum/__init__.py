@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from trioquorum.embedding.server import Server as Server, serve as serve
     from trioquorum_transports import tcp as _tcp  # noqa: F401 - imported by name later, which PyInstaller cannot see
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 """The version of this package, such as ``"1.2.3"``."""
 __all__ = ["Server", "__version__", "cluster", "serve"]
 

@@ -96,7 +96,7 @@ class Reader:
         self.edit_configuration(lambda text: f"{text}\n{self.block(part)}")
 
     def install(self, machine):
-        machine.run(f"ln -s {sys.prefix} /opt/trioquorum-0.11.0")
+        machine.run(f"ln -s {sys.prefix} /opt/trioquorum-0.12.0")
         self.run("useradd", machine, page="ops/docs/production.md")
 
     def prepare_servers(self):
