@@ -61,6 +61,7 @@ _LEADER_PERCENT: Final = 100 / 3
 _COUNTS: Final = ("_disconnects", "_failed_calls", "_duplicates", "locks_lost")
 """The endings of the names of figures that are counts."""
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
+_FAILED_CALLS: Final = ("failover-calls", "failover-calls", "library_failed_calls")
 _CORES: Final = {
     load: [
         ("cores", "cores", cores.name_figure(load, kind.name, figure))
@@ -150,7 +151,7 @@ TABLES: Final = {
     "failover-calls": Table(
         "12 writers; the leader and a follower are killed",
         {
-            "failed calls": ("failover-calls", "failover-calls", "library_failed_calls"),
+            "failed calls": _FAILED_CALLS,
             "writes that were applied twice": ("failover-calls", "failover-calls", "library_duplicates"),
         },
         (PURE, JAVA, "etcd"),
@@ -248,6 +249,7 @@ HEADLINE: Final = {
     "reads per second, 200 clients": ("throughput", "get-200x1", RATE),
     "seconds without writes after the leader freezes": _SILENT_PAUSE,
     "clients that the leader's restart disconnects": _DISCONNECTED,
+    "failed calls of 12 writers when two servers are killed in turn": _FAILED_CALLS,
 }
 """The rows that the README always shows."""
 
