@@ -161,6 +161,14 @@ def test_foreign_and_persistent_znodes_that_block_a_lock_are_its_holders(site):
 
 
 @on_one_server
+@pytest.mark.parametrize("option", ["--discard", "--put-back"])
+def test_child_named_dead_does_not_make_a_queue(site, option):
+    site.client.ensure("/hosts/dead/db1")
+    assert "is not a queue" in site.run("queue", "/hosts", option, "all", code=2).stderr
+    assert site.client.get_children("/hosts/dead") == ["db1"]
+
+
+@on_one_server
 def test_unreadable_znodes_are_reported(site):
     assert "no lock" in site.run("locks").stdout
     site.client.create("/private", acl=PRIVATE)

@@ -52,10 +52,10 @@ async def list_folders(client: Client, path: str) -> list[str]:
     """Return those of the ``FOLDERS`` that the queue at ``path`` has.
 
     Raises:
-        ConfigError: it has none.
+        ConfigError: it has no ``entries``. Other programs also have znodes that are named ``dead`` or ``taken``.
     """
     await client.sync()
-    if not (folders := [name for name in await client.get_children(path) if name in FOLDERS]):
+    if "entries" not in (folders := [name for name in await client.get_children(path) if name in FOLDERS]):
         raise ConfigError(f"{path} is not a queue, because it has no child `entries`; name the path given to Queue")
     return folders
 
