@@ -1,6 +1,6 @@
 """The iterator of the blocking client's ``map``. ``client/mapping.py`` describes how it works."""
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Self
 
@@ -11,8 +11,14 @@ from trioquorum.client.mapping import Arguments, MapProgress
 class MapResults[T](MapProgress[T]):
     """The iterator that ``Client.map`` returns."""
 
-    def __init__(self, call: Callable[..., Awaitable[T]], items: Iterator[Arguments], thread: ClientThread) -> None:
-        super().__init__(call, items, thread.client.shared_session.lease)
+    def __init__(
+        self,
+        call: Callable[..., Awaitable[T]],
+        items: Iterator[Arguments],
+        inputs: Iterable[object],
+        thread: ClientThread,
+    ) -> None:
+        super().__init__(call, items, inputs, thread.client.shared_session.lease)
         self._thread = thread
 
     def __iter__(self) -> Self:
