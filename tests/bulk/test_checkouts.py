@@ -208,13 +208,27 @@ def test_pattern(pattern, matches, others, prefix):
     assert [path for path in paths if Exclusions([pattern]).matches(prefix or "/", prefix + path)] == matches.split()
 
 
-@pytest.mark.parametrize("pattern", ["", "/", "..", "a//b", "!a", "a/.value", "{top}/extra", "config/extra"])
+@pytest.mark.parametrize(
+    "pattern", ["", "/", "..", "a//b", "!a", "a/.value", "{top}/extra", "config/extra", "extra,b", "{{extra,b}}"]
+)
 def test_mistaken_pattern_prunes_nothing(scene, top, tmp_path, monkeypatch, pattern):
     monkeypatch.chdir(fill(tmp_path, {"config/a": b""}))
     expect(scene.run("create", "--parents", f"{top}/extra"))
     for words in (["deploy", "--prune"], ["diff"]):
         expect(scene.run(*words, "config", top, "--exclude", pattern.format(top=top)), 2, "--exclude")
     assert values(scene, top) == {"": b"", "/extra": b""}
+
+
+def test_name_with_a_comma_can_be_excluded(scene, top, tmp_path):
+    expect(scene.run("create", "--parents", f"{top}/b,c"))
+    expect(scene.run("deploy", fill(tmp_path, {"a": b""}), top, "--prune", "--exclude", "b,c", "--exclude", "d%2Ce"))
+    assert values(scene, top) == {"": b"", "/a": b"", "/b,c": b""}
+
+
+def test_deploy_with_exclusions_offers_only_the_preview_of_an_undo(scene, top, tmp_path):
+    assert "--go" in expect(scene.run("deploy", fill(tmp_path, {"a": b"old"}), top)).stdout
+    result = expect(scene.run("deploy", fill(tmp_path, {"a": b"new"}), top, "--exclude", "/jobs"), says="excluded")
+    assert "--go" not in result.stdout
 
 
 @pytest.mark.slow
