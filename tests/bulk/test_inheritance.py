@@ -104,6 +104,12 @@ def test_unusable_typed_acl_creates_no_parent(scene, acl, code):
     assert (result.exit_code, list_new_acls(scene, top)) == (code, []), result.output
 
 
+def test_typed_auth_entry_for_another_user_is_refused(scene, login):
+    top = create_parent(scene, OPEN)
+    result = scene.run("create", "-p", f"{top}/a/b", "--acl", "auth:billing:rwcda", *login)
+    assert (result.exit_code, "another user" in result.output, list_new_acls(scene, top)) == (2, True, [])
+
+
 def test_obstacle_that_another_acl_would_not_remove_is_reported_first(scene):
     top = create_parent(scene, PARENTS["not writable"][0])
     assert scene.run("create", f"{top}/a", "--acl", "world:anyone:r").exit_code == 0
