@@ -197,3 +197,11 @@ def test_run_overrides_an_inherited_ensemble(monkeypatch):
     monkeypatch.setenv("TRIOQUORUM_ENSEMBLE", "127.0.0.1:1")
     same = "import os; assert os.environ['TRIOQUORUM_ENSEMBLE'] == os.environ['ZOOKEEPER_HOSTS']"
     assert run("run", sys.executable, "-c", same).exit_code == 0
+
+
+@pytest.mark.parametrize("key", ["clientPort", "secureClientPort"])
+@pytest.mark.parametrize("port", ["x", "2181 # the default", "0"])
+def test_invalid_port_in_a_zoo_cfg_is_named(tmp_path, key, port):
+    (tmp_path / "zoo.cfg").write_text(f"{key}={port}\n")
+    result = CliRunner().invoke(app, ["ls", "/", "--ensemble", str(tmp_path / "zoo.cfg")])
+    assert (result.exit_code, "zoo.cfg" in result.stderr) == (2, True), result.exception
