@@ -135,23 +135,16 @@ def test_session_prefers_the_server_behind_the_address_where_ip_acls_apply(each_
     tab.wait_for("document.querySelector('.data')?.value === 'value'")
 
 
-@pytest.mark.parametrize(
-    ("relays", "reason"),
-    [
-        pytest.param({}, "your client certificate", marks=pytest.mark.nightly),
-        ({2: ["digest"], 3: ["digest"]}, "https:// admin address"),
-    ],
-)
-def test_tree_says_why_it_cannot_use_a_relayed_peer(blank, tmp_path, stack, relays, reason):
-    """``relays`` is what a server announces to a browser with a certificate, or for remote peers without TLS."""
+def test_tree_says_why_it_cannot_use_a_relayed_peer(blank, tmp_path, stack):
+    """A server announces no relays to a browser with a certificate."""
     page, site = blank.page, Site(tmp_path, stack, "tunnel")
-    page.route("**/peers.json", lambda route: route.fulfill(json=route.fetch().json() | {"relays": relays}))
+    page.route("**/peers.json", lambda route: route.fulfill(json=route.fetch().json() | {"relays": []}))
     page.goto(f"{site.url}/#token={TOKEN}")
     expect(page.locator(".peer.serving:not(.gone)")).to_have_count(3)
     blank.tab("tree")
     page.fill("#login", "ann:secret")
     page.keyboard.press("Enter")
-    expect(page.locator(".foot")).to_contain_text(re.compile(f"at peer 1.*cannot use peers 2, 3, because .*{reason}"))
+    expect(page.locator(".foot")).to_contain_text(re.compile(r"at peer 1.*cannot use peers 2, 3, .*client certificate"))
     page.unroute_all(behavior="ignoreErrors")
 
 

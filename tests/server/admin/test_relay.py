@@ -129,14 +129,14 @@ async def test_relayed_request_is_not_local_and_gets_no_token_of_the_relay(stack
         assert "rejects the token" in await read_refusal(servers, 3, route, "")
 
 
-async def test_sasl_password_is_not_exposed_and_a_failed_member_is_reported(stack, tmp_path):
+async def test_credentials_are_not_exposed_and_a_failed_member_is_reported(stack, tmp_path):
     def edit(text, admin):
         return text.replace(f"127.0.0.1:{admin[2]}", f"0.0.0.0:{admin[2]}")  # It does not look like loopback.
 
     servers = start(stack, tmp_path, [TOKEN] * 3, edit)
-    assert await read_peer(servers, 2, "feed") == 2
-    assert "needs an https:// admin address" in await read_refusal(servers, 2, "client", login="SASL ann:secret")
-    assert json.loads(servers.ask(1, "GET", "/peers.json")[2])["relays"]["2"] == ["digest"]
+    for route, login in (("feed", ""), ("client", "digest bob:secret"), ("client", "sasl ann:secret")):
+        assert "needs an https:// admin address" in await read_refusal(servers, 2, route, login=login)
+    assert json.loads(servers.ask(1, "GET", "/peers.json")[2])["relays"] == [1, 2, 3]
     async with relayed(servers, 3, "feed") as socket:
         await socket.get_message()
         servers.kill(3)

@@ -10,7 +10,8 @@ A relay must not give a caller more than the member itself would:
 - It marks the request with ``access.RELAY_VIA``, so that the member neither counts it as local nor matches the relay's
   address against ``ip`` ACLs.
 - It refuses if the caller would lose the identity of a certificate.
-- It is never the first to send a SASL password over a network without encryption.
+- It is never the first to send a request over a network without encryption, because that would expose the token, the
+  passwords and the values which a proxy or tunnel on this machine has protected.
 
 The page's handshake is accepted before the member is dialled. A browser opens one WebSocket to a host at a time, so a
 frozen member would otherwise delay all others. It also lets a script read only the reason of a close frame, and not the
@@ -33,8 +34,6 @@ from trioquorum.events import Events
 from trioquorum.server.admin import access, websockets
 from trioquorum.server.admin.client_bridge import REPLY_BYTES_MAX
 from trioquorum.server.admin.http import Head
-from trioquorum.server.admin.identities import read_logins
-from trioquorum.server.admin.responses import CommandFailed
 from trioquorum.server.admin.settings import DEFAULT_PORTS, AdminSettings, encode_host
 from trioquorum.server.client_port.locality import is_local
 from trioquorum.system.net.system_trust import load_system_cas
@@ -49,7 +48,7 @@ KEEPALIVE_S: Final = 10.0
 
 ROUTES_WITHOUT_LOGIN: Final = frozenset(("/feed", "/top"))
 FAILURES: Final = (
-    *(ConnectFailed, CommandFailed, ConfigError, ConnectionRejected),
+    *(ConnectFailed, ConfigError, ConnectionRejected),
     *(OSError, trio.BrokenResourceError, trio.TooSlowError),
 )
 REJECTIONS: Final = {
@@ -70,14 +69,9 @@ class Relay:
         self._events = events
         self._load_context: Callable[[], ssl.SSLContext] | None = None
 
-    def list_login_schemes(self, head: Head) -> dict[int, list[str]]:
-        """Return, for each member, the schemes of the logins that can be relayed to it for the caller of ``head``."""
-        if head.subject:
-            return {}
-        return {
-            member: ["digest", *(["sasl"] if _may_send_password(url, head) else [])]
-            for member, url in self._urls.items()
-        }
+    def list_members(self, head: Head) -> list[int]:
+        """Return the members that have an admin address, or none if the caller would lose its certificate there."""
+        return [] if head.subject else list(self._urls)
 
     async def serve_websocket(self, member: int, page: WebSocketConnection, head: Head) -> None:
         """Pass messages between ``page`` and the route ``head.path`` of ``member``, until either side closes."""
@@ -93,7 +87,6 @@ class Relay:
 
         Raises:
             ConnectFailed: the request may not be relayed.
-            CommandFailed: a login is malformed.
         """
         if access.is_relayed(head):
             raise ConnectFailed("its admin address leads to another server")
@@ -101,8 +94,8 @@ class Relay:
             raise ConnectFailed("its admin address is not in the configuration")
         if head.subject and not (self._settings.token and head.path in ROUTES_WITHOUT_LOGIN):
             raise ConnectFailed("a client certificate cannot be passed on")
-        if not _may_send_password(url, head) and any(login.lower().startswith("sasl ") for login in read_logins(head)):
-            raise ConnectFailed("a SASL login needs an https:// admin address")
+        if not _may_send_credentials(url, head):
+            raise ConnectFailed("it needs an https:// admin address, so that your credentials stay encrypted")
         return url
 
     async def _converse(self, url: str, path: str, page: WebSocketConnection, head: Head) -> tuple[int, str]:
@@ -195,7 +188,7 @@ async def _keep_alive(upstream: WebSocketConnection) -> None:
             await upstream.pong()  # An unsolicited pong needs no reply, so a paused member only looks silent.
 
 
-def _may_send_password(url: str, head: Head) -> bool:
+def _may_send_credentials(url: str, head: Head) -> bool:
     """Return whether the connection to ``url`` is encrypted or local, or the request is exposed already."""
     host = urlsplit(url).hostname or ""
     return url.startswith("https:") or host in LOOPBACK_HOSTS or is_local(host) or head.is_exposed

@@ -208,7 +208,7 @@ class Admin:
         peers = [{"id": member.id, "admin": member.admin} for member in self.state.member_infos()]
         fields = {"self": self._config.my_id, "controls": False, "token": bool(self.settings.token), "peers": peers}
         fields |= {"sasl": bool(self._config.auth.sasl_users), "local": head.is_local}
-        fields |= {"relays": self.relay.list_login_schemes(head)}
+        fields |= {"relays": self.relay.list_members(head)}
         return json_response(fields | {"digest": self._config.auth.digest_algorithm, "instance": self._instance})
 
     def load_certificates(self, events: Events, nursery: trio.Nursery) -> None:
