@@ -28,8 +28,12 @@ NAMES: Final = ("set-occasional", "get-occasional")
 PEERS: Final = 3
 SLOWDOWN: Final = 10
 """The factor by which the servers' clocks are slowed, which is about the slowdown of their code under Cachegrind."""
-WARM_UP_REQUESTS: Final = 16
-"""Enough requests for Valgrind to translate their code, and for Python to specialize it."""
+WARM_UP_S: Final = 3.0
+"""The duration of the uncounted requests, on the servers' clocks.
+
+A server purges its files and lists the needed ones about a second after it begins to serve. That work happens once, but
+would add a tenth to the count. Meanwhile Valgrind translates the code of a request, and Python specializes it.
+"""
 TIMEOUT_S: Final = 300.0
 _PATH: Final = "/bench"
 
@@ -106,7 +110,7 @@ def _count_workload(servers: CountedServers, sock: socket.socket, workload: Work
             time.sleep(max(0.0, began + number * interval_s - time.monotonic()))
 
     requests = round(1000 * workload.seconds / workload.interval_ms)
-    send(WARM_UP_REQUESTS)
+    send(round(1000 * WARM_UP_S / workload.interval_ms))
     before = servers.read_counts()
     send(requests)
     return {function: total / requests for function, total in (servers.read_counts() - before).items()}
