@@ -295,6 +295,20 @@ def test_failed_export_leaves_no_file(scene, top, tmp_path, monkeypatch):
     assert scene.run("export", top, "a.json").exit_code == 0
 
 
+def test_directory_export_flushes_every_entry_before_it_appears(scene, top, tmp_path, monkeypatch):
+    folder, flushed = tmp_path / "config", set()
+
+    def record(path):
+        assert not folder.exists()
+        flushed.add(path.stat().st_ino)
+
+    scene.use(lambda client: client.create(f"{top}/a/b", b"1", parents=True))
+    monkeypatch.setattr("trioquorum.cli.directory_format.flush_path", record)
+    assert scene.run("export", top, folder, "--directory").exit_code == 0
+    assert (folder / "a" / "b").read_bytes() == b"1"
+    assert flushed == {path.stat().st_ino for path in (folder, *folder.rglob("*"))}
+
+
 def test_prompt_script_exits_with_its_first_failure(scene, top):
     assert scene.run("prompt", input=f"get {top}/missing\nls {top}\n").exit_code == 5
     assert scene.run("prompt", input=f"ls {top}\n").exit_code == 0

@@ -20,7 +20,7 @@ from trioquorum.client.walk import join
 from trioquorum.config.server import DATA_FOLDER
 from trioquorum.errors import ConfigError
 from trioquorum.server.storage.contents import BACKUP_MANIFEST
-from trioquorum.system.platforms.files import flush_file, flush_path, open_file
+from trioquorum.system.platforms.files import flush_path, open_file
 from trioquorum.tree.paths import parent_of
 
 VALUE_FILE: Final = ".value"
@@ -71,7 +71,10 @@ def write_directory(top: str, nodes: Mapping[str, TargetZnode], folder: Path) ->
             else:
                 _write_file(directory / file_name, nodes[path].data)
     _write_file(folder / ".gitattributes", _GIT_ATTRIBUTES)
-    for written, _, _ in os.walk(folder):
+    # Flushing each file before the next is created would need one commit of the file system's journal per file.
+    for written, _, file_names in os.walk(folder):
+        for file_name in file_names:
+            flush_path(Path(written, file_name))
         flush_path(Path(written))
 
 
@@ -96,5 +99,3 @@ def _escape(character: str) -> str:
 def _write_file(file: Path, data: bytes | None) -> None:
     with open(file, "xb", opener=open_file) as opened:
         opened.write(data or b"")
-        opened.flush()
-        flush_file(opened.fileno())
