@@ -232,6 +232,7 @@ def run_locks(site):
 
 @case("queue")
 def run_queue(site):
+    site.expect("create", "/jobs/entries", "--parents")
     for job in ("kept", "unwanted"):
         letter = f'{{"deliveries":3,"error":"KeyError"}}\n{job}'
         site.expect("create", "/jobs/dead/entry-100-", letter, "--sequence", "--parents")
