@@ -65,7 +65,7 @@ def assert_server_2_waits(ensemble, message):
 
 
 def test_empty_zookeeper_server_founds_no_ensemble_without_a_voter(tmp_path):
-    with MixedEnsemble(tmp_path, {1: "ours", 2: "ours", 3: "java"}) as ensemble:
+    with MixedEnsemble(tmp_path, {1: "ours", 2: "ours", 3: "java"}, ["trioquorum.founding_wait_ms=-1"]) as ensemble:
         ensemble.start(2, 3)
         assert_server_2_waits(ensemble, "no time limit")
         ensemble.start(1).wait_serving()
