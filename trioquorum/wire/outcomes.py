@@ -18,7 +18,7 @@ TRACKED_XID_MIN: Final = 0x7800_0000
 QUERY_XIDS_MAX: Final = 10_000
 """The number of writes in one query. A client has far fewer in flight."""
 
-_QUERY_PATH: Final = encode_text("/zookeeper/outcomes")
+QUERY_PATH: Final = encode_text("/zookeeper/outcomes")
 _REPLY_MARK: Final = b"outcomes"  # As the length of an ACL, this exceeds every frame.
 
 
@@ -63,7 +63,7 @@ class Outcomes(Record):
 
 def encode_query(after_zxid: int, xids: list[int]) -> bytes:
     """Encode the body of the getACL that asks about the writes ``xids``."""
-    return _QUERY_PATH + pack(f">q{len(xids)}i", after_zxid, *xids)
+    return QUERY_PATH + pack(f">q{len(xids)}i", after_zxid, *xids)
 
 
 def decode_query(body: bytes) -> OutcomeQuery | None:
@@ -72,11 +72,11 @@ def decode_query(body: bytes) -> OutcomeQuery | None:
     Raises:
         PeerProtocolError: the query is too long, or repeats an xid, which would multiply the size of its reply.
     """
-    count, rest = divmod(len(body) - len(_QUERY_PATH) - 8, 4)
-    if count < 1 or rest or not body.startswith(_QUERY_PATH):
+    count, rest = divmod(len(body) - len(QUERY_PATH) - 8, 4)
+    if count < 1 or rest or not body.startswith(QUERY_PATH):
         return None
     if count <= QUERY_XIDS_MAX:
-        after_zxid, *xids = unpack(f">q{count}i", body[len(_QUERY_PATH) :])
+        after_zxid, *xids = unpack(f">q{count}i", body[len(QUERY_PATH) :])
         if len(set(xids)) == count:
             return OutcomeQuery(after_zxid, xids)
     raise PeerProtocolError(f"a query for outcomes must have at most {QUERY_XIDS_MAX} xids, and repeat none")
