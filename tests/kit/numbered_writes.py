@@ -27,7 +27,9 @@ def writing_numbers(client):
     def write():
         for number in itertools.count():
             with suppress(ConnectionLoss):
-                acknowledged[number] = client.create(f"{PARENT}/{number}-", sequence=True)
+                prefix = f"{PARENT}/{number}-"
+                acknowledged[number] = path = client.create(prefix, sequence=True)
+                assert path.startswith(prefix), "a call has returned the result of another one"
             if stopping.wait(INTERVAL_S):
                 return
 
