@@ -21,8 +21,27 @@ EMPTY: Final = "empty"
 WHOLE: Final = "whole"
 PAIRS: Final = "pairs"
 
+_POOL_BYTES: Final = 16 << 10
+_SPARE_POOLS: Final = 64
+_POOLED_LENGTHS: Final = range(15, 480, 16)
+"""One length of ``bytes`` for each size of block from 48 to 512 bytes, which CPython takes from pools."""
+
+
+def _reserve_pools() -> list[bytes]:
+    """Return objects that keep nearly empty pools of each block size in use.
+
+    A server whose pools happen to be full takes and returns a whole pool for each temporary object. That adds up to 3 %
+    to a request, and depends on the layout of the heap instead of the crowd.
+    """
+    kept = []
+    for length in _POOLED_LENGTHS:
+        per_pool = _POOL_BYTES // sys.getsizeof(bytes(length))
+        kept += [bytes(length) for _ in range(_SPARE_POOLS * per_pool)][:: per_pool // 2]
+    return kept
+
 
 def _count_probes(driver: Driver, crowd: str) -> None:
+    _reserved = _reserve_pools()
     for name, turn in prepare_turns(driver):
         before = take_reading()
         driver.ensemble.process(turn)
