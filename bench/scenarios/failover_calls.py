@@ -19,6 +19,7 @@ from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from bench.scenarios.idle import PEERS, Samples
@@ -131,6 +132,9 @@ def _etcd(ports: Sequence[int], path: str, _: ExitStack) -> Write:
             try:
                 with urlopen(f"http://{HOST}:{untried[0]}/v3/kv/put", body, CALL_TIMEOUT_S) as response:
                     return json.load(response)
+            except HTTPError as error:
+                error.close()
+                raise
             except OSError as error:
                 if not isinstance(getattr(error, "reason", None), ConnectionRefusedError):
                     raise

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import cache
 from http.client import HTTPException
 from typing import Final
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from bench.harness import generate
@@ -102,6 +103,9 @@ class Etcd(Servers):
             with urlopen(f"http://{HOST}:{self.peers[i].client}/{what}", body, timeout=timeout_s) as answer:
                 found: bytes = answer.read()
                 return found
+        except HTTPError as error:
+            error.close()
+            return b""
         except OSError, HTTPException:
             return b""
 
