@@ -8,7 +8,9 @@ from bench.harness import wire
 from bench.harness.results import Lines
 from bench.scenarios.production import workloads
 from bench.scenarios.production.command import WORKLOADS, Plan, run, summary
-from bench.scenarios.production.ensembles import OurEnsemble
+from bench.scenarios.production.ensembles import JavaEnsemble, OurEnsemble
+from bench.servers import java
+from tests.kit.launcher import OTHER_JARS
 
 pytestmark = pytest.mark.realtime
 
@@ -24,6 +26,14 @@ def test_every_workload_runs_over_tls_and_no_session_expires_in_the_storm(tmp_pa
     assert figures["join", "attempts"] == 1
     assert {name for name, _ in figures} == {*WORKLOADS, "fill"}
     assert all(value > 0 for (_, figure), value in figures.items() if "CPU" not in figure and "growth" not in figure)
+
+
+@pytest.mark.nightly
+def test_downloaded_zookeeper_has_the_libraries_for_tls(tmp_path, monkeypatch):
+    monkeypatch.setenv(OTHER_JARS, str(java.download_published_release(tmp_path / "jars")))
+    plan = Plan(tls="all", rounds=1, seconds=0.2, warm_up_s=0)
+    samples = run([JavaEnsemble], ["set"], plan, tmp_path, Lines(tmp_path / "lines"))
+    assert {name for name, _ in samples} == {"set"}
 
 
 @pytest.mark.long
