@@ -97,6 +97,13 @@ class LimitedServer:
             self.created.append(path)
         assert count, "the server accepted more than its limit"
 
+    def grow_with_watches(self, size):
+        """Set watches, which a full server still accepts, until its resident size is ``size``. Return their client."""
+        watcher, paths = self.connect(), (f"/{number:020000}" for number in itertools.count())
+        while rss_bytes(self.process.pid) < size:
+            assert watcher.send(exists(1, next(paths), watch=True)).reply() == (1, Code.NONODE)
+        return watcher
+
 
 def delete(path):
     return request(1, Op.DELETE, text(path) + ANY_VERSION)
@@ -138,9 +145,7 @@ def acls(server):
 def sessions(server):
     """Sessions are refused from 140 MiB on. Each takes only 400 bytes, so watches provide the growth up to 136 MiB."""
     server.fill()
-    watcher, paths = server.connect(), (f"/{number:020000}" for number in itertools.count())
-    while rss_bytes(server.process.pid) < 136 * MIB:
-        assert watcher.send(exists(1, next(paths), watch=True)).reply() == (1, Code.NONODE)
+    server.grow_with_watches(136 * MIB)
     assert not all(server.grants_sessions(100) for _ in range(LIMIT // 50_000))
     assert "memory is nearly exhausted, and there are many sessions" in server.log.read_text()
 
@@ -207,11 +212,14 @@ def history_queries(server):
             for thread in threads:
                 action(thread)
         assert [b"free memory" in it or b'"/v199"' in it for it in answers] == [True] * concurrent
+    # Queries are refused from 118 MiB on. Values stop at 120 MiB, and the server then releases about 3 MiB.
     server.fill()
+    watcher = server.grow_with_watches(130 * MIB)
     command = [sys.executable, "-m", "trioquorum", "history", "/v0", "--admin", f"http://127.0.0.1:{server.admin}"]
     error = subprocess.run(command, capture_output=True, text=True, check=False).stderr
     assert "not have enough free memory" in error
     assert "none responds" not in error
+    watcher.reset()
 
 
 @pytest.mark.parametrize(
