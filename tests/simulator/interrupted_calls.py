@@ -22,7 +22,7 @@ from trioquorum.simulator.checkers import check_history
 from trioquorum.simulator.checkers.requests import count_interrupted_writes
 from trioquorum.simulator.committed_history import CommittedHistory, committed
 from trioquorum.simulator.convergence import converged_tree
-from trioquorum.simulator.history import ClientHistory
+from trioquorum.simulator.history import ClientHistory, StateChange
 from trioquorum.testing import open_ensemble, seeded
 from trioquorum.testing.network import new_network
 from trioquorum.testing.sim_disk import DiskFaults, SimDisk
@@ -70,7 +70,7 @@ class Scene:
 
 
 def play(script):
-    """Run a script, check its history, and return the number of interrupted writes by how they ended."""
+    """Run a script and check its history. Count how the interrupted writes ended, and the servers left for a result."""
     return seeded.run(0, _play, script)
 
 
@@ -95,7 +95,8 @@ async def _play(script):
         zxids = committed([*ensemble.safety.history, *ensemble.safety.committed_ends])
         is_local = options.get("settings", Settings()).local_sessions
     check_history(history, CommittedHistory(((it, decode_txn(archive[it])) for it in zxids), tree, local=is_local))
-    return count_interrupted_writes(history)
+    changes = [it for record in history.sessions for it in record.seen if isinstance(it, StateChange)]
+    return count_interrupted_writes(history) + Counter("left a server" for it in changes if it.seeks_result)
 
 
 def with_options(**options):

@@ -14,20 +14,22 @@ OUTCOMES = {
     scripts.cancelled_write: {"failed (abandoned)": 1},
     scripts.write_under_a_lost_lock: {"failed (lock lost)": 1},
     scripts.evicted_results: {"failed (evicted)": 5, "recovered": 3},
-    scripts.write_inside_a_snapshot: {"failed (reloaded)": 1},
-    scripts.write_during_a_snapshot: {"recovered": 1},
+    scripts.write_inside_a_snapshot: {"failed (reloaded)": 1, "left a server": 1},
+    scripts.write_during_a_snapshot: {"recovered": 1, "left a server": 1},
     scripts.write_before_a_session_becomes_global: {"failed (evicted)": 2},
     scripts.uncommitted_write_of_a_local_session: {"failed (not retracted)": 1},
     scripts.copy_that_arrives_after_the_retraction: {"resent": 1},
 }
 
 
+@pytest.mark.slow
 @interpreted_only
 @pytest.mark.parametrize("script", OUTCOMES, ids=lambda script: script.__name__)
 def test_script_passes_the_checkers(script):
     assert scripts.play(script) == OUTCOMES[script]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "seeds", [pytest.param(2, marks=pytest.mark.slow), pytest.param(30, marks=pytest.mark.nightly)]
 )

@@ -157,3 +157,8 @@ counts_the_root_once = Bug(  # config §5
     prepend("server.client_port.metric_values:node_count", "return len(tree.nodes)"),
     Simulator("a server reports its state correctly"),
 )
+
+connection_ends_without_a_reason = Bug(
+    append(f"{CLIENT}.send", "bug_state[self] = bug_state.get(self, 0) + 1", "if bug_state[self] == 30: self.close()"),
+    Simulator("a healthy ensemble keeps its client connections", seeds=2),
+)

@@ -2,13 +2,21 @@
 
 from tests.bugs.checkers import ModelChecker, Simulator
 from tests.bugs.planting import Bug, append, edit, prepend
+from trioquorum.simulator.checkers import replies
 
 LEADER = "zab.leader:Leader"
 LEARNER = "zab.learner:Learner"
 
 ANSWER = "a quorum's disks first, then the answer"
 APPLIED = "a learner applies only commits"
+PROMPT = "a healthy ensemble replies promptly"
 STORM = {"workloads": ("register", "storm"), "seeds": 6, "joiners": 3}
+
+
+def ignore_resent_writes(patch):
+    """Switch off the check of resent writes, which fails first if a client gives up waiting for a lost reply."""
+    patch.setattr(replies, "_check_resent_writes", lambda *_: None)
+
 
 counted_before_the_own_flush = Bug(
     edit(f"{LEARNER}.commit_early", "< self._acked else self._acked", "< self._last_queued else self._last_queued"),
@@ -65,7 +73,8 @@ unsynchronized_log_counts = Bug(
 
 counted_past_a_sync = Bug(
     edit(f"{LEARNER}.commit_early", "and not sync_pending"),
-    Simulator("a healthy ensemble replies promptly", seeds=4),
+    Simulator(PROMPT, seeds=4, prepare=ignore_resent_writes),
+    Simulator(PROMPT, seeds=4, prepare=ignore_resent_writes, limits={"epoch_txns_max": 200}),
     ModelChecker("early-commit-sync", "is applied before the sync"),
 )
 

@@ -130,14 +130,14 @@ def must_match_history(call: Call, truth: CommittedHistory) -> bool:
 
 
 def check_steady(history: ClientHistory, *, calm: tuple[Span, ...]) -> None:
-    """Check that no connection broke during the ``calm`` intervals, unless its workload broke it.
+    """Check that no connection broke during the ``calm`` intervals, unless its workload or its client ended it.
 
     Raises:
         InvariantViolation: a connection broke.
     """
     for record in history.sessions:
         for it in record.seen:
-            if isinstance(it, StateChange) and it.state is State.CONNECTING:
+            if isinstance(it, StateChange) and it.state is State.CONNECTING and not it.seeks_result:
                 begun = next((begin for begin, end in calm if begin <= it.at < end), None)
                 broken = (
                     begun is not None and _owned_session(record, begun, it) and not history.parted(record.client, it.at)
