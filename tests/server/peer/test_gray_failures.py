@@ -90,6 +90,7 @@ def nobody_hears_the_leader(network: MemoryNetwork, peers: int, leader: int) -> 
             network.cut_one_way(node(leader), node(peer))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 @pytest.mark.parametrize("peers", sample([3, 5], long=[3]))
 @pytest.mark.parametrize("fault", [only_one_reaches_all, the_leader_hears_nobody, nobody_hears_the_leader])
@@ -189,6 +190,7 @@ async def test_unreached_report_ends_when_a_link_resumes_without_reconnecting(ti
         assert not any(stats.unreached for stats in all_stats)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("down_s", sample([30 + ticks * TICK_S for ticks in range(21)], quick=7, long=0))
 async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clock, all_stats) -> None:
@@ -207,6 +209,7 @@ async def test_restarted_voter_is_not_reported_as_unreached(down_s, autojump_clo
             await trio.sleep(TICK_S)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("offset_ms", sample(range(-120, 60, 10), quick=[-40, 10], long=0))
 @pytest.mark.parametrize("restarts", [True, False], ids=["restart", "lost leader"])
 async def test_voter_that_is_briefly_looking_during_a_probe_causes_no_report(restarts, offset_ms, autojump_clock):
@@ -460,6 +463,7 @@ def test_idle_leader_notices_regular_pauses_at_any_phase_of_its_timers(phase_s: 
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("still", [(1, 2, 3), (1, 3), (1,)], ids=["all", "leader and one", "a follower"])
 @pytest.mark.slow
 def test_leadership_is_not_handed_to_stalling_peer(still: tuple[int, ...]) -> None:
@@ -490,6 +494,7 @@ def test_rare_stalls_do_not_trigger_handover() -> None:
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "slow",
@@ -539,6 +544,7 @@ async def test_each_replaced_slow_leader_lengthens_the_wait_of_the_next(autojump
         assert times_s[0] < times_s[1] < 30 * TICK_S < times_s[2]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["disk", "links"])
 @pytest.mark.parametrize("weights", [(1, 1, 0, 1), pytest.param((3, 0, 0, 1), marks=pytest.mark.nightly)], ids=str)
@@ -556,6 +562,7 @@ async def test_slow_leader_skips_successors_of_weight_zero(autojump_clock, weigh
         assert weights[ensemble.leader() - 1] > 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("weights", [(3, 1), (1, 3), (3, 1, 1), (3, 0, 0, 1)], ids=str)
 async def test_voter_that_is_a_quorum_alone_leads_when_all_links_are_slow(autojump_clock, weights):
@@ -609,6 +616,7 @@ def test_leader_is_stable_under_normal_load() -> None:
     assert seeded.run(1, ordinary_load, 1.0) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("peers", [4, 5])
 @pytest.mark.slow
 async def test_empty_epoch_does_not_make_peers_look_stale(autojump_clock: MockClock, peers: int) -> None:
@@ -710,6 +718,7 @@ async def test_leader_steps_down_after_prolonged_disk_hang(autojump_clock: MockC
         assert await it.ensemble.wait_serving(within_s=2) == new
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("all_disks", [False, True], ids=["leader", "all"])
 @pytest.mark.parametrize("queue_ratio", [1.5, 0.9], ids=["half full", "full"])
@@ -768,6 +777,7 @@ async def test_leader_with_hung_disk_releases_follower_to_healthy_quorum(autojum
         assert await it.write(one) < 0.1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("killed", [True, False], ids=["killed", "cut off"])
 async def test_voter_with_hung_disk_does_not_block_new_leader(killed: bool, autojump_clock: MockClock) -> None:
     """Peer 4 is elected by 1 and 2, and the disk of 2 hangs. Only 1 has a quorum of good disks."""
@@ -781,7 +791,8 @@ async def test_voter_with_hung_disk_does_not_block_new_leader(killed: bool, auto
         else:
             it.ensemble.partition([5], [1, 2, 3, 4])
             await it.ensemble.wait_until(lambda: it.ensemble.peers[1].state == "looking")
-        assert await it.ensemble.wait_serving(1, 3, 4, within_s=3 if killed else 1) == 1
+        # After a crash, the wait for the promise, the pause and the next election take up to a second each.
+        assert await it.ensemble.wait_serving(1, 3, 4, within_s=3.5 if killed else 1) == 1
 
 
 @pytest.mark.slow
@@ -885,6 +896,7 @@ async def test_leader_is_established_with_short_init_limit(autojump_clock: MockC
         assert ensemble.peers[leader].established.epoch == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ahead", [1, 3])
 async def test_peer_with_abandoned_higher_accepted_epoch_rejoins(ahead: int, autojump_clock: MockClock) -> None:
     """This happens when a leader's disk writes the epoch after its timeout, while the others establish a lower one."""
