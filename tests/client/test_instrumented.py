@@ -160,6 +160,7 @@ def uwsgi(tmp_path, zookeeper):
     def start():
         command = [sys.executable, "-c", "import pyuwsgi, sys; pyuwsgi.run(sys.argv[1:])", "--master", "--need-app"]
         command += ["--processes", "2", "--http-socket", f"127.0.0.1:{port}", "--module", "app"]
+        command += ["--py-call-uwsgi-fork-hooks"]
         environment = ENVIRONMENT | {"HOSTS": f"localhost:{zookeeper.port}"}
         with log.open("w") as out:
             process = subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=out, start_new_session=True)
@@ -172,7 +173,7 @@ def uwsgi(tmp_path, zookeeper):
         process.wait()
 
 
-def test_django_under_uwsgi_which_forks_without_hooks(uwsgi):
+def test_django_under_uwsgi_with_the_fork_hooks_that_the_manual_requires(uwsgi):
     port, log = uwsgi()
     wait_until("the workers have started", lambda: "spawned uWSGI worker 2" in log.read_text())
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
