@@ -80,6 +80,19 @@ def tests(night: Night) -> Iterator[Step]:
         yield Step(f"simulated {number}", f"{command} -m 'nightly and not realtime'")
 
 
+def daily(night: Night) -> Iterator[Step]:
+    """The tests that are marked ``daily``, which include the cases that the mark ``sampled`` leaves out of CI.
+
+    CI repeats only the quick tests in other environments, so the slow ones are repeated here.
+    """
+    seed = f"--randomly-seed={night.seed}"
+    yield Step("real time", f"{PYTEST} {seed} -m 'daily and realtime'", realtime=True)
+    yield Step("simulated", f"{PYTEST} {seed} -m 'daily and not realtime'")
+    for environment in ("compiled", "without-epoll"):
+        command = f"env CI=1 ops/ci/repeat {environment} {seed} -m 'slow and not long'"
+        yield Step(environment, command, realtime=True)
+
+
 def schedules(night: Night) -> Iterator[Step]:
     """The mock-clock tests under a fresh scheduler seed, and the property tests with fresh examples."""
     for number in range(1, 21 if night.full else 2):
@@ -231,6 +244,7 @@ def containers(night: Night) -> Iterator[Step]:
 
 CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "tests": tests,
+    "daily": daily,
     "schedules": schedules,
     "mutation": mutation,
     "instructions": instructions,

@@ -7,7 +7,8 @@ step() {
     step_began=$(date +%s)
     "$@" || failed_steps="$failed_steps
   $*"
-    printf '== %s s\n' $(($(date +%s) - step_began))
+    step_seconds=$(($(date +%s) - step_began))
+    printf '== %s s\n' "$step_seconds"
 }
 
 finish() {

@@ -180,11 +180,13 @@ def _root_file(scene, tmp_path):
 
 
 CASES = list(cases())
-IN_CI = {"get", "import", "quota", "page-delete", "page-export", "page-place"}
+DAILY = [pytest.param(*case.values, id=case.id, marks=pytest.mark.daily) for case in CASES if case.id == "import"]
+OTHERS = [case for case in CASES if case.id != "import"]
+IN_CI = {"get", "quota", "page-delete", "page-export", "page-place"}
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("case", sample(CASES, long=[case for case in CASES if case.id in IN_CI]))
+@pytest.mark.parametrize("case", [*DAILY, *sample(OTHERS, long=[case for case in OTHERS if case.id in IN_CI])])
 def test_interrupted_operation_ends_like_an_uninterrupted_one(scene, case):
     tree, transactions, succeeded, output = run_uninterrupted(scene, case)
     if case.name in KNOWN_BULK:

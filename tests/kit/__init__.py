@@ -10,16 +10,18 @@ fail an assertion, begin its message with "too slow", which allows a retry (``pl
 
 These pytest marks decide where a test runs:
 
-================  ===========================================================  =======================================
+================  ===========================================================  ========================================
 mark              use it for a test that                                       runs in
-================  ===========================================================  =======================================
+================  ===========================================================  ========================================
 none              takes less than a second                                     ops/test and CI
 ``completeness``  finds a missing entry in a table or page                     also ops/check --fast
 ``slow``          takes a few seconds, alone or in all its cases               CI
 ``long``          takes longer, or needs third-party programs                  CI, on the default Python and build
-``nightly``       CI has no time for; keep each case below five minutes        ops/nightly, or ops/test --nightly PATH
-================  ===========================================================  =======================================
+``sampled(N)``    is a matrix with one oracle; the other cases are ``daily``   N cases as without this mark
+``daily``         is expensive, and varies what another test of CI covers      ops/nightly every night, or ops/test PATH
+``nightly``       is too large for that; keep each case below five minutes     its rotation, or ops/test --nightly PATH
+================  ===========================================================  ========================================
 
 To run a test in a small and a large size, parametrize it and mark the large case. Do not read the size from an
-environment variable. If a parametrized test has too many cases for CI, wrap them in ``samples.sample``.
+environment variable. If a parametrized test has too many cases for one night, wrap them in ``samples.sample``.
 """

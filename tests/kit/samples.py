@@ -1,5 +1,11 @@
-"""The sampler, which distributes the cases of a parametrized test over ``ops/test``, CI and ``ops/nightly``."""
+"""The samplers, which distribute the cases of a parametrized test over ``ops/test``, CI and ``ops/nightly``.
 
+The mark ``sampled(N)`` keeps N cases in CI, and the others run every night. The function ``sample`` is for a matrix
+that is too large even for one night: the cases that it omits run in a rotation.
+"""
+
+from collections import Counter, defaultdict
+from hashlib import sha256
 from random import Random
 
 import pytest
@@ -42,3 +48,39 @@ def _add_marks(case, marks):
     if isinstance(case, _ParameterSet):
         return pytest.param(*case.values, marks=[*case.marks, *marks], id=case.id)
     return pytest.param(*(case if type(case) is tuple else [case]), marks=marks)
+
+
+def mark_unsampled_cases(items):
+    """Add the mark ``daily`` to the collected cases that the mark ``sampled`` of their function leaves out."""
+    functions = defaultdict(dict)
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("nightly"):
+            functions[item.nodeid.partition("[")[0]][item.nodeid] = item
+    for cases in functions.values():
+        (count,) = next(iter(cases.values())).get_closest_marker("sampled").args
+        chosen = choose_varied({nodeid: item.callspec.params for nodeid, item in cases.items()}, count)
+        for nodeid in cases.keys() - chosen:
+            cases[nodeid].add_marker("daily")
+
+
+def choose_varied(cases, count):
+    """Return the ids of ``count`` cases that differ as much as possible. ``cases`` has the arguments for each id.
+
+    Each step takes the case whose values have been used least, so a sample of a product contains every value of every
+    parameter as soon as it is large enough. The choice does not depend on the order of the cases.
+    """
+    values = {
+        nodeid: [(name, _identify(value)) for name, value in cases[nodeid].items()]
+        for nodeid in sorted(cases, key=lambda nodeid: sha256(nodeid.encode()).digest())
+    }
+    chosen, uses = set(), Counter()
+    while values and len(chosen) < count:
+        nodeid = min(values, key=lambda nodeid: sorted(uses[value] for value in values[nodeid]))
+        uses.update(values.pop(nodeid))
+        chosen.add(nodeid)
+    return chosen
+
+
+def _identify(value):
+    """Return a key for an argument. The cases of a product share their objects, so identity suffices for the rest."""
+    return value if isinstance(value, str | int | float) else id(value)

@@ -1,8 +1,10 @@
 """The sampler marks cases, and drops none."""
 
+from itertools import product
+
 import pytest
 
-from tests.kit.samples import sample
+from tests.kit.samples import choose_varied, sample
 
 
 def marks_of(cases):
@@ -31,3 +33,14 @@ def test_case_keeps_its_values_marks_and_id():
 def test_misspelled_case_is_an_error():
     with pytest.raises(ValueError, match="lokc"):
         sample(["lock"], quick=["lokc"])
+
+
+@pytest.mark.parametrize("sizes", [(2, 2), (3, 7), (2, 3, 5), (4, 4, 4)])
+def test_varied_sample_has_every_value_and_ignores_the_order(sizes):
+    axes = [[[number] for number in range(size)] for size in sizes]  # Arguments need not be hashable.
+    cases = {str(values): dict(enumerate(values)) for values in product(*axes)}
+    chosen = choose_varied(cases, max(sizes))
+    assert len(chosen) == max(sizes)
+    assert tuple(len({str(cases[case][axis]) for case in chosen}) for axis in range(len(sizes))) == sizes
+    assert choose_varied(dict(reversed(cases.items())), max(sizes)) == chosen
+    assert choose_varied(cases, 100) == cases.keys()

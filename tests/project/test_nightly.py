@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from collections import Counter
 from datetime import date, timedelta
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 
 from ops.ci.campaigns import CAMPAIGNS, DAYS, ROOT, Night, Step
 from ops.ci.nightly import Runner
+from ops.ci.shares import describe_growth, read_seconds, to_shares
 from tests.compatibility.interop.containers.__main__ import STAGES
 from tests.compatibility.interop.upstream_suite.__main__ import select_slice
 from tests.compatibility.interop.upstream_suite.results import CLASSES
@@ -59,6 +61,24 @@ def test_test_tools_that_ci_omits_are_tested_in_full_every_night():
         (command,) = commands("tools", night)
         assert command.endswith(f" {omitted}")
         assert not re.search("--slice| -m | -k ", command)
+
+
+def test_cases_that_ci_leaves_out_of_its_samples_run_every_night():
+    for night in ROTATION:
+        selections = re.findall(r"-m '(daily .*)'", "\n".join(commands("daily", night)))
+        assert selections == ["daily and realtime", "daily and not realtime"]
+        assert not any("--slice" in command for command in commands("daily", night))
+
+
+def test_growth_of_ci_is_reported_in_shares_whatever_the_machines_speed(tmp_path):
+    (tmp_path / "quick.seconds").write_text("30\n")
+    (tmp_path / "quick.durations").write_text("40.0\ta.py::test[x::y]\n20.0\tb.py::test\n")
+    (tmp_path / "slow.durations").write_text("20.0\ta.py::test_slow\n20.0\tnew.py::test\n")
+    seconds = read_seconds(tmp_path)
+    assert seconds == {"steps": {"quick": 30}, "test files": {"a.py": 60, "b.py": 20, "new.py": 20}}
+    grown = describe_growth(seconds["test files"], to_shares(Counter({"a.py": 5, "b.py": 5})))
+    assert grown == ["  +19.9 to 20.0 %    20 s  new.py", "  +10.0 to 60.0 %    60 s  a.py"]
+    assert describe_growth(seconds["steps"], to_shares(Counter(quick=3))) == []
 
 
 def test_upstream_slices_partition_the_classes():
