@@ -20,7 +20,12 @@ from bench.scenarios.instructions.replay import Recording
 
 ENSEMBLES: Final = {1: "standalone", 3: "three peers"}
 PROFILE_FUNCTIONS: Final = 15
-CROWDED_RATIO_MAX: Final = 1.1
+CROWDED_RATIO_MAX: Final = 1.12
+"""The fixed cost of having any quota and any recursive watch, with a margin of 2 % for the allocator.
+
+A setData that changes a value's size must then derive and look up its parent's path twice, when it is prepared and when
+it is applied. That adds up to 10 % to this cheapest of the writes in the compiled build, whatever the crowd's size.
+"""
 NAMES: Final = (*WORKLOADS, *occasional.NAMES)
 _NAMES_HELP: Final = f"{', '.join(NAMES)} [default: all but the occasional ones, which take minutes]."
 
@@ -78,7 +83,7 @@ def crowded_instructions(
     build: Annotated[Build | None, typer.Option(help="Count only this build [default: both].")] = None,
     pairs: Annotated[bool, typer.Option("--pairs", help="Also count each part of the crowd, and each pair.")] = False,
 ) -> None:
-    """Count the instructions of each type of request on a crowded server. Fail above 1.1 times an empty one's."""
+    """Count the instructions of each type of request on a crowded server. Fail above 1.12 times an empty one's."""
     _require_valgrind()
     selection, has_failed = crowds.PAIRS if pairs else crowds.WHOLE, False
     for each in [build] if build else Build:
