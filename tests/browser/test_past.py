@@ -287,6 +287,34 @@ def test_deletion_in_two_stages_is_restored_without_reverting_a_write(
     assert (len(client.get_children(f"{top}/items")), client.get(f"{top}/color")[0]) == (size, b"red")
 
 
+@pytest.mark.parametrize(
+    ("action", "answer", "confirmation"),
+    [
+        ("Restore the subtree", "Keep the current", "Restore 1 znode"),
+        ("Put this value back", "the ACL of its parent", "Create it again"),
+    ],
+)
+def test_restoring_below_a_secured_parent_asks_about_the_acl(
+    tree: Watched, client: Any, action: str, answer: str, confirmation: str
+) -> None:
+    page, parent = tree.page, client.create("/secured-", sequence=True)
+    path = client.create(f"{parent}/key", b"secret")
+    client.add_auth("digest", "ann:secret")
+    log_in(page, "ann:secret")
+    choose(tree, path)
+    client.delete(path)
+    client.set_acls(parent, ANN_ONLY)
+    expect(page.locator(".znode")).to_contain_text("is deleted")
+    page.click("#znode-history")
+    page.get_by_role("button", name=action).click()
+    expect(page.locator("dialog")).to_contain_text("more open than its parent")
+    page.get_by_label(answer).check()
+    page.get_by_role("button", name=confirmation).click()
+    expect_write(page, "Saved")
+    client.sync(path)
+    assert (client.get(path)[0], client.get_acls(path)[0]) == (b"secret", ANN_ONLY)
+
+
 def test_new_child_gets_the_acl_of_its_parent(tree: Watched, client: Any) -> None:
     client.add_auth("digest", "ann:secret")
     client.create("/vault", acl=ANN_ONLY)

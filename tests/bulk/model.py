@@ -236,7 +236,7 @@ class Session:
         ``last`` has the last state of each deleted znode that the history knows. By default, none had changed.
         """
 
-        async def verified_tree(_client, top, at, view="tree"):
+        async def verified_tree(_client, top, at, view="tree", _end=""):
             tree = past if at == "0x1" else self.tree if knows_present else {}
             tree = last if view == "last_acls" and last is not None else tree
             trailer = {"notes": [], "hidden": 0, "at": {"zxid": at, "time_ms": None}}

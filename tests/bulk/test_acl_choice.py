@@ -143,6 +143,11 @@ def test_undo_repairs_an_acl_without_an_option():
     assert (result.code, acls_of(result)) == (0, {"/app": PRIVATE})
 
 
+def test_undo_does_not_give_a_removed_reader_access_again():
+    result = Session(tree(b"", aversion=1, app=SECRET), CALLERS["digest"]).undo("/app", tree(b"", app=PRIVATE))
+    assert (result.code, len(result.states)) == (8, 1)
+
+
 def test_undo_does_not_publish_a_deleted_private_value():
     past, now = tree(b"", app=PRIVATE, app_key=PRIVATE), tree(b"", aversion=1, app=PUBLISHED)
     result = Session(now, CALLERS["digest"]).undo("/app", past, acls="keep")

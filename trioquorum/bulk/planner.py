@@ -299,7 +299,7 @@ def _sequence_steps(path: str, count: int) -> Iterator[Step]:
 
 
 def _changes_data(node: TargetZnode, there: CurrentZnode) -> bool:
-    return (node.data or b"") != (there.data or b"")
+    return not node.has_value(there.data)
 
 
 def _changes_acl(node: TargetZnode, there: CurrentZnode | None) -> bool:

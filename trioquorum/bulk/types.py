@@ -28,6 +28,7 @@ class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
 
     With ``keeps_acl`` the znode exists, and its ACL is to stay as it is. ``czxid`` identifies a past znode.
     ``was_changed`` is true if its data or ACL was set after its creation, which makes the servers keep a container.
+    With ``tells_null_from_empty``, an existing znode with an empty value is not in the state None, and vice versa.
     """
 
     path: str
@@ -39,6 +40,11 @@ class TargetZnode(msgspec.Struct, frozen=True, kw_only=True):
     keeps_acl: bool = False
     czxid: int | None = None
     was_changed: bool = False
+    tells_null_from_empty: bool = False
+
+    def has_value(self, data: bytes | None) -> bool:
+        """Return whether an existing znode with ``data`` has this state's value already."""
+        return self.data == data if self.tells_null_from_empty else (self.data or b"") == (data or b"")
 
 
 class CurrentZnode(msgspec.Struct, frozen=True, kw_only=True):

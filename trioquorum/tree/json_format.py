@@ -118,6 +118,8 @@ def mask_hash(text: str) -> str:
 
 def mask_acls(entry: Json) -> Json:
     """Return a described znode or change without password hashes. ``acl_masked`` marks an unusable ACL."""
+    if "successor" in entry:
+        entry = entry | {"successor": mask_acls(entry["successor"])}
     acls = {name: entry[name] for name in ("acl_before", "acl") if entry.get(name)}
     masked = {name: [mask_hash(each) for each in acl] for name, acl in acls.items()}
     return entry if masked == acls else entry | masked | {"acl_masked": True}

@@ -141,8 +141,8 @@ class PlanDialog {
 
 /** A choice of ACLs, which has no default, and is hidden until it is needed. `choices` maps each value to its label. */
 export class AclQuestion {
-  constructor(choices) {
-    const option = ([value, label]) => el("label", {}, el("input", { type: "radio", name: "acls", value }), label);
+  constructor(choices, name = "acls") {
+    const option = ([value, label]) => el("label", {}, el("input", { type: "radio", name, value }), label);
     this.root = el("div", { class: "acl-question", role: "radiogroup", "aria-label": "ACLs", hidden: true }, Object.entries(choices).map(option));
   }
 
