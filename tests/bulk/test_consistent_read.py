@@ -2,6 +2,7 @@
 
 import json
 import random
+from itertools import count, product
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from trioquorum.bulk.preflight import OperationRefused
 from trioquorum.bulk.reads import read_subtree
 from trioquorum.cli import sources
 from trioquorum.client import Client
+from trioquorum.client.blocking import Client as BlockingClient
 from trioquorum.client.transaction import Reads
 
 pytestmark = pytest.mark.realtime
@@ -86,7 +88,7 @@ async def lack_past(*_):
 @pytest.mark.parametrize("pinned_bytes", [2000, 100, 0], ids=["all pinned", "changes pinned", "history"])
 def test_result_has_whole_transactions(scene, top, interfere, monkeypatch, read, with_lock, pinned_bytes):
     monkeypatch.setattr(consistent_read, "PINNED_BYTES_MAX", pinned_bytes)
-    if pinned_bytes:
+    if pinned_bytes and not with_lock:  # Only the history has the persistent znodes that vanish before they are read.
         monkeypatch.setattr(consistent_read, "_read_past", lack_past)
     interfere(sell(top, with_lock=with_lock))
     found = read(scene, top)
@@ -107,6 +109,50 @@ def test_changed_values_are_refused_unless_allowed(scene, top, interfere, monkey
     assert (list(tmp_path.iterdir()), values(scene, f"{top}-copy")) == ([], {})
     expect(scene.run(*words, "--allow-inconsistent"), says="a part of a transaction")
     expect(scene.run("diff", top, f"{top}/flags"), 9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "name", "pinned_bytes"), list(product(["persistent", "ephemeral"], ["token-{}", "job-{:010}"], [2000, 0]))
+)
+def test_renamed_znode_without_a_history_fails_unless_it_is_ephemeral(
+    scene, top, monkeypatch, kind, name, pinned_bytes
+):
+    """The znode is renamed between each listing and the reads that follow it, except for one of the samples."""
+    numbers, read = count(), consistent_read.read_znodes
+
+    def rename():
+        batch = writer.transaction()
+        for old in writer.get_children(f"{top}/locks"):
+            batch.delete(f"{top}/locks/{old}")
+        batch.create(f"{top}/locks/{name.format(next(numbers))}", ephemeral=kind == "ephemeral").commit()
+
+    async def rename_and_read(*arguments, values=True, **options):
+        if values or next(numbers) % 3:
+            await trio.to_thread.run_sync(rename)
+        return await read(*arguments, values=values, **options)
+
+    monkeypatch.setattr(consistent_read, "PINNED_BYTES_MAX", pinned_bytes)
+    monkeypatch.setattr(consistent_read, "_read_past", lack_past)
+    monkeypatch.setattr(consistent_read, "read_znodes", rename_and_read)
+    with BlockingClient(scene.hosts) as writer:
+        result, reply = scene.run("export", top), scene.act({"do": "export", "path": top})
+    assert (result.exit_code, "error" in reply) == ((7, True) if kind == "persistent" else (0, False)), result.output
+    assert "part of a transaction" not in result.output
+
+
+def test_znodes_of_an_unknown_type_cause_a_warning_and_stop_the_page(scene, top, interfere, monkeypatch):
+    async def rename(client):
+        batch = client.transaction()
+        for name in await client.get_children(f"{top}/locks"):
+            batch.delete(f"{top}/locks/{name}")
+        await batch.create(f"{top}/locks/lock-", sequence=True).commit()
+
+    monkeypatch.setattr(consistent_read, "SAMPLES_MAX", 1)
+    monkeypatch.setattr(consistent_read, "_read_past", lack_past)
+    interfere(rename)
+    expect(scene.run("export", top), says="a part of a transaction")
+    assert "a part of a transaction" in scene.act({"do": "export", "path": top})["error"]
 
 
 def test_quiet_subtree_is_read_once(scene, top, monkeypatch):
