@@ -106,7 +106,14 @@ def test_ignored_file_is_refused(scene, top, tmp_path, monkeypatch, name):
 
 @needs_git
 @pytest.mark.parametrize(
-    "rules", [{".gitignore": b"build/"}, {".gitignore": b"build/**"}, {"build/config/.gitignore": b"*"}], ids=str
+    "rules",
+    [
+        {".gitignore": b"build/"},
+        {".gitignore": b"build/**"},
+        {"build/config/.gitignore": b"*"},
+        {"build/config/.gitignore": b"*\n!.gitignore"},
+    ],
+    ids=str,
 )
 def test_directory_that_is_ignored_as_a_whole_is_deployed(scene, top, tmp_path, rules):
     commit(tmp_path, rules | {"source": b"", "build/config/a/b": b"1"})
@@ -196,6 +203,8 @@ def test_skipped_and_invalid_names_are_explained(scene, top, tmp_path):
         ("./b", "/b", "/a/b"),
         ("a/*", "/a/b /a/.c", "/a /x/a/b"),
         ("a/**/c", "/a/c /a/b/b/c", "/c"),
+        ("a/**", "/a/b /a/b/c", "/a /b/a"),
+        ("/**/b/**/[cd]", "/b/c /a/b/b/a/d", "/c /b/e /b/c/a"),
         ("*.orig", "/a/b.orig /.orig", "/b.original"),
         ("%2Eenv", "/.env /%2Eenv", "/env"),
         ("%2A", "/*", "/a"),
@@ -217,6 +226,64 @@ def test_mistaken_pattern_prunes_nothing(scene, top, tmp_path, monkeypatch, patt
     for words in (["deploy", "--prune"], ["diff"]):
         expect(scene.run(*words, "config", top, "--exclude", pattern.format(top=top)), 2, "--exclude")
     assert values(scene, top) == {"": b"", "/extra": b""}
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize(("pattern", "path"), [("*a" * 30 + "b", "/" + "a" * 200), ("**/a/" * 30 + "b/*", "/a" * 200)])
+def test_pattern_does_not_backtrack(pattern, path):
+    assert not Exclusions([pattern]).matches("/", path)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "stops_overwrite"),
+    [
+        *product(["/db/pasword", "/DB/password", "passwrod", "/password", "/Db"], [True]),
+        *product(["/jobs", "/db/host", "/mail/password"], [False]),
+    ],
+)
+def test_unmatched_pattern_stops_a_deletion_or_a_similar_overwrite(scene, top, tmp_path, pattern, stops_overwrite):
+    expect(scene.run("deploy", fill(tmp_path, {"db/password": b"old", "extra": b""}), top))
+    (tmp_path / "extra").unlink()
+    words = "deploy", fill(tmp_path, {"db/password": b"new"}), top, "--exclude"
+    expect(scene.run(*words, pattern, "--prune"), 2, f"{top}/extra would be deleted")
+    expect(scene.run(*words, pattern), 2 * stops_overwrite, f"{top}/db/password")
+    assert values(scene, top)["/db/password"] == (b"old" if stops_overwrite else b"new")
+    expect(scene.run(*words, f"{pattern}*", "--prune"))
+    assert "/extra" not in values(scene, top)
+
+
+@pytest.mark.parametrize(
+    ("patterns", "code"),
+    [
+        *product(["/jbos/*", "/job/**", "/jbos*"], [2]),
+        *product(["/jobs /jobs/dead", "jobs /jobs/missing", "/jobs *.orig /a/*.orig"], [0]),
+    ],
+)
+def test_queue_survives_a_typo_with_a_wildcard_and_a_nested_pattern(scene, top, tmp_path, patterns, code):
+    for name in ("jobs/dead", "a/old"):
+        expect(scene.run("create", "--parents", f"{top}/{name}"))
+    options = [f"--exclude={pattern}" for pattern in patterns.split()]
+    expect(scene.run("deploy", fill(tmp_path, {"a/new": b""}), top, "--prune", *options), code)
+    assert ("/jobs/dead" in values(scene, top), "/a/old" in values(scene, top)) == (True, bool(code))
+
+
+@pytest.mark.parametrize("file", [{}, {".value": b"file"}], ids=["without a file", "with a file"])
+def test_value_of_the_top_can_be_excluded(scene, top, tmp_path, file):
+    expect(scene.run("create", top, '{"trusted":false}'))
+    fill(tmp_path, {"a/.value": b"1", "a/b": b"2"} | file)
+    assert "skipping" not in expect(scene.run("deploy", tmp_path, top, "--prune", "--exclude", "/.value")).output
+    assert values(scene, top) == {"": b'{"trusted":false}', "/a": b"1", "/a/b": b"2"}
+    expect(scene.run("diff", f"file:{tmp_path}", top, "--exclude", "/.value"))
+    expect(scene.run("diff", f"file:{tmp_path}", top), 9)
+
+
+@pytest.mark.parametrize("name", [".env", "a/.secrets/key", ".gitignore"])
+def test_znode_of_a_skipped_file_is_not_pruned(scene, top, tmp_path, name):
+    expect(scene.run("create", "--parents", f"{top}/{name}", "secret"))
+    words = "deploy", fill(tmp_path, {name: b"secret", "a/b": b""}), top, "--prune"
+    refusal = expect(scene.run(*words), 2, "%2E").stderr
+    expect(scene.run(*words, *shlex.split(re.search("(--exclude .*) leaves", refusal)[1])))
+    assert values(scene, top)[f"/{name}"] == b"secret"
 
 
 def test_name_with_a_comma_can_be_excluded(scene, top, tmp_path):

@@ -31,6 +31,7 @@ def test_value_is_printed_only_if_world_can_read_it(scene, tmp_path, parent, own
     scene.use(build)
     folder = fill(tmp_path / "config", {".value": b""} | ({} if change == "deleted" else {"key": b"value-new"}))
     expect(scene.run("export", top, tmp_path / "export.json", *login))
+    login.append("--show-values")
     is_public, local = (parent if change == "created" else own) != "private", f"file:{folder}"
     commands = [
         (["diff", local, top], 9),
@@ -46,6 +47,18 @@ def test_value_is_printed_only_if_world_can_read_it(scene, tmp_path, parent, own
                 not (is_public or show),
             )
     assert ("value-" in expect(scene.run("deploy", folder, top, "--prune", "--json", *login)).output) == is_public
+
+
+@pytest.mark.parametrize("login", [None, "digest:ann:secret", "sasl:billing:secret"])
+def test_value_behind_a_login_is_printed_only_on_request(scene, tmp_path, login):
+    top, folder = scene.new_path(), fill(tmp_path / "config", {"key": b"value-new"})
+    options = ["--auth-file", fill(tmp_path, {"login": login.encode()}) / "login"] if login else []
+    scene.use(lambda client: client.create(f"{top}/key", b"value-old", parents=True))
+    commands = [(["diff", f"file:{folder}", top], 9), (["deploy", folder, top, "--dry-run"], 0)]
+    for (words, code), option in product(commands, ["", "--json", "--show-values", "--show-secrets"]):
+        output = expect(scene.run(*words, *option.split(), *options), code, "/key").output
+        is_shown = not login or option.startswith("--show")
+        assert ("value-" in output, "--show-values" in output) == (is_shown, not is_shown)
 
 
 @pytest.mark.parametrize("later", ["kept", "deleted", "replaced"])
@@ -72,6 +85,7 @@ def test_past_value_is_hidden_if_it_was_restricted_since(scene, tmp_path, is_res
 
 def test_secret_is_hidden_on_either_side_and_has_no_digest(scene, tmp_path):
     top, login = scene.new_path(), ["--auth-file", fill(tmp_path, {"login": b"digest:ann:secret"}) / "login"]
+    login.append("--show-values")
     scene.use(lambda client: client.create(f"{top}/open", b"value-open", parents=True))
     scene.use(lambda client: client.create(f"{top}/private", b"value-private", acl=PRIVATE))
     for sides in (("open", "private"), ("private", "open")):

@@ -125,6 +125,8 @@ async def plan_deploy(
     protected = dict.fromkeys(find_ancestors(top, excluded), _HAS_EXCLUDED) | dict.fromkeys(locks, _LOCK)
     extras = [path for path in (*found, *sorted(unreadable)) if path not in files]
     kept = {path: protected.get(path, _EXTRA) for path in extras if path in protected or not prune}
+    if exclusions.has_top_value:
+        files[top] = replace(files[top], data=(top in found and found[top].data) or b"")
     unstated = {
         path: found[path].data if path in found and not prune else b"" for path in files if files[path].data is None
     }

@@ -45,6 +45,11 @@ _FOLDABLE: Final = re.compile(r"[A-Z]|[^\x00-\x7f]")
 """The characters that are also escaped if siblings differ only in case or in their Unicode normalization."""
 
 
+def is_skipped(name: str) -> bool:
+    """Return whether a file or directory with this name describes no znode."""
+    return name.startswith(".") and name != VALUE_FILE
+
+
 def write_directory(top: str, nodes: Mapping[str, TargetZnode], folder: Path) -> None:
     """Create and flush ``folder`` with the values of ``top`` and its descendants. Only its owner can read it.
 

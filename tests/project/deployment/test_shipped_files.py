@@ -31,6 +31,11 @@ def test_image_has_the_entry_point_at_the_path_of_zookeepers_image():
     assert "RUN ln -s /entrypoint /docker-entrypoint.sh" in last_stage.splitlines()
 
 
+def test_image_has_git_for_deploy():
+    last_stage = (ROOT / "ops/container/Containerfile").read_text().rpartition("\nFROM ")[2]
+    assert "git" in re.search(r"apt-get install (.*)", last_stage)[1].split()
+
+
 def test_image_has_the_user_and_the_directory_variables_of_zookeepers_image():
     """Without the variables, a script would write its files elsewhere, and each member would run standalone."""
     last_stage = (ROOT / "ops/container/Containerfile").read_text().rpartition("\nFROM ")[2]
