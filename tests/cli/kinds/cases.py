@@ -173,7 +173,7 @@ def run_deploy(site):
 def run_diff(site):
     site.expect("create", "/compared", "other")
     site.expect("diff", "/app", "/app", "--with-acls")
-    site.expect("diff", "/app/child", "/compared", code=9, says="+other")
+    site.expect("diff", "/app/child", "/compared", "--show-values", code=9, says="+other")
 
 
 @case("copy")
