@@ -1,5 +1,6 @@
 """Every block of a PEM file is loaded, or the file is refused with the cause. The system's CAs are trusted."""
 
+import re
 import ssl
 from itertools import product
 
@@ -23,6 +24,13 @@ def to_der(pem):
     return ssl.PEM_cert_to_DER_cert(pem.decode().replace("X509 CRL", "CERTIFICATE"))
 
 
+def mangle_markers(old, new):
+    """Return a function that replaces the pattern ``old`` in both marker lines of a block."""
+    return lambda block: re.sub(r"(?m)^-----.*", lambda line: re.sub(old, new, line[0]), block.decode()).encode()
+
+
+UNMARKED = r"skips one of its PEM blocks, whose text begins in line \d+"
+
 # The ways to append a block to a file, and the cause that a refusal names
 APPENDED = {
     "plain": (lambda block: block, ""),
@@ -36,6 +44,16 @@ APPENDED = {
     "after a blank line and a byte-order mark": (lambda block: b"\n" + BOM + block, r"line \d+ has a byte-order mark"),
     "after a quote": (lambda block: b'"' + block, r"line \d+ has text before"),
     "without its first dash": (lambda block: block[1:], "skips one of its PEM blocks"),
+    "typographic dashes": (mangle_markers("-----", "\N{EM DASH}\N{EN DASH}"), UNMARKED),
+    "typographic dashes at the end": (mangle_markers("-----$", "\N{EM DASH}\N{EN DASH}"), UNMARKED),
+    "four dashes": (mangle_markers("-----", "----"), UNMARKED),
+    "no dashes": (mangle_markers("-", ""), UNMARKED),
+    "no-break spaces": (mangle_markers(" ", "\N{NO-BREAK SPACE}"), UNMARKED),
+    "lower case": (mangle_markers(".+", lambda line: line[0].lower()), UNMARKED),
+    "misspelled label": (mangle_markers(".-----$", "-----"), UNMARKED),
+    "no markers": (mangle_markers(".+", ""), UNMARKED),
+    "mangled and on one line": (lambda block: block.replace(b"-----", b"--").replace(b"\n", b" "), UNMARKED),
+    "after prose": (lambda block: b"BEGIN CERTIFICATE of the company\nSHA-256: " + b"AB" * 32 + b"\n" + block, ""),
     "UTF-16": (lambda block: block.decode().encode("utf-16"), "UTF-16"),
     "UTF-16, big-endian": (lambda block: block.decode().encode("utf-16-be"), "UTF-16"),
     "DER": (to_der, "DER"),
@@ -105,8 +123,9 @@ def test_encoding_of_a_whole_file_is_named(tmp_path, ca, form):
             load(file)
 
 
-def test_ca_that_is_commented_out_is_not_trusted(tmp_path, ca):
-    retired = b"".join(b"# " + line for line in Authority(tmp_path, "old").file.read_bytes().splitlines(keepends=True))
+@pytest.mark.parametrize("lines", [rb"(?m)^(?=.)", rb"(?m)^(?=-)"], ids=["all lines", "marker lines"])
+def test_ca_that_is_commented_out_is_not_trusted(tmp_path, ca, lines):
+    retired = re.sub(lines, b"# ", Authority(tmp_path, "old").file.read_bytes())
     ca.file.write_bytes(retired + ca.file.read_bytes())
     settings = TlsSettings(key_file=str(ca.issue("key.pem")), trust_file=str(ca.file))
     assert server_context(settings).cert_store_stats()["x509"] == len(trusted_certificates(settings)) == 1

@@ -2,7 +2,8 @@
 
 OpenSSL takes a block for a comment unless its BEGIN line starts in the first column, and reports no error. A skipped CA
 locks its clients out, and a skipped revocation list lets revoked ones in. So the blocks that a person sees in the file
-are counted, and compared with the number that OpenSSL has loaded.
+are counted, and compared with the number that OpenSSL has loaded. A block without any intact marker line is found by
+its base64 text.
 """
 
 import re
@@ -19,6 +20,16 @@ from trioquorum.errors import ConfigError
 # A block whose BEGIN line is commented out is meant to be skipped.
 _BLOCK: Final = re.compile(rb"^[ \t]*#[^\r\n]*|-----BEGIN ([^-\r\n]*)-----([^-]*)", re.MULTILINE)
 _END: Final = re.compile(rb"^[ \t]*#[^\r\n]*|(-----END )", re.MULTILINE)
+_UNMARKED_TEXT: Final = re.compile(
+    rb"""
+    (?: -----BEGIN[ ](?:[^-\r\n]*[ ])?(?:CERTIFICATE|CRL|PKCS7|CMS|KEY|PARAMETERS|REQUEST)-----  # an intact block,
+      | ^[ \t]*\#[^\r\n]*?-----BEGIN[ ][^-\r\n]*-----                                            # or a disabled one,
+    ) (?:[^-]++|-(?!----))*+                                                                       # up to its END line
+    | ^[ \t]*\#[^\r\n]*                                                                           # a comment
+    | (?<![A-Za-z0-9+/])(MI[E-P][A-Za-z0-9+/]{37})                                                # DER in base64
+    """,
+    re.MULTILINE | re.VERBOSE,
+)
 _KINDS: Final = {b"CERTIFICATE": "x509", b"CRL": "crl", b"PKCS7": "x509", b"CMS": "x509"}
 """The last word of a block's label, and the key of ``cert_store_stats`` that must count the block."""
 
@@ -62,6 +73,17 @@ def report_known_fault(file: str | Path, data: bytes) -> None:
     for pattern, cause in _FAULTS.items():
         if found := re.search(pattern, data):
             raise ConfigError(f"{file}: cannot be used: {cause.format(line=data.count(b'\n', 0, found.start()) + 1)}")
+    if line := _find_unmarked_block(data):
+        raise ConfigError(
+            f"{file}: cannot be used: OpenSSL skips one of its PEM blocks, whose text begins in line {line}; correct "
+            "its BEGIN and END lines, which need five plain hyphens on each side"
+        )
+
+
+def _find_unmarked_block(data: bytes) -> int:
+    """Return the number of the first line with base64 text of DER that follows no intact BEGIN line, or else 0."""
+    found = next((each for each in _UNMARKED_TEXT.finditer(data) if each[1] is not None), None)
+    return 0 if found is None else data.count(b"\n", 0, found.start()) + 1
 
 
 def load_trust_file(context: ssl.SSLContext, file: str | Path) -> None:
@@ -82,7 +104,8 @@ def load_trust_file(context: ssl.SSLContext, file: str | Path) -> None:
         report_known_fault(file, data)
         raise
     blocks, loaded = list(iter_blocks(data)), context.cert_store_stats()
-    has_all_begins = len(blocks) >= sum(end[1] is not None for end in _END.finditer(data))
+    end_lines = sum(end[1] is not None for end in _END.finditer(data))
+    has_all_begins = len(blocks) >= end_lines and not _find_unmarked_block(data)
     if not has_all_begins or any(loaded[kind] < count for kind, count in _count_distinct(blocks).items()):
         report_known_fault(file, data)
         raise ConfigError(f"{file}: cannot be used: OpenSSL skips one of its PEM blocks; check their BEGIN lines")
