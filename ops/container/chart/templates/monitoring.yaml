@@ -18,7 +18,7 @@ spec:
 {{- end }}
 {{- if .Values.monitoring.rules }}
 {{- $rules := .Files.Get "files/alerts.yaml" | replace "RELEASE_NAMESPACE" .Release.Namespace | replace "RELEASE_NAME" $name }}
-{{- if ne .Values.backups.schedule "@hourly" }}
+{{- if ne (include "trioquorum.backups" . | fromJson).schedule "@hourly" }}
 {{- /* The alert expects a success within two hours. On another schedule, it expects one after the last start. */}}
 {{- $rules = replace "> time() - 7200" ">= kube_cronjob_status_last_schedule_time" $rules }}
 {{- end }}
