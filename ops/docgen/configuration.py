@@ -78,10 +78,13 @@ OTHER_KEYS: Final[Mapping[tuple[str, ...], str]] = {
     ("SASLAuthenticationProvider.superPassword",): "Overrides the password of the JAAS file's user `super`.",
     ("java.security.krb5.conf",): (
         "Sets the default realm, from that file's `default_realm`. The variable `KRB5_CONFIG` selects the file for all "
-        "other Kerberos settings."
+        "other Kerberos settings. With Kerberos between servers, both must name the same file."
     ),
     ("fips-mode",): "If true, turns off DIGEST-MD5. Unlike in ZooKeeper 3.9.4 and later, the default is false.",
-    ("quorum.auth.enableSasl",): "Turns on passwords between servers.",
+    ("quorum.auth.enableSasl",): "Turns on passwords or Kerberos between servers, as their JAAS sections say.",
+    ("quorum.auth.kerberos.servicePrincipal",): (
+        "The other servers' principal, by default `zkquorum/localhost`. `_HOST` stands for the host in the server list."
+    ),
     ("quorum.auth.server.saslLoginContext", "quorum.auth.learner.saslLoginContext"): (
         "Their JAAS sections, by default `QuorumServer` and `QuorumLearner`."
     ),

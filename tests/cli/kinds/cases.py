@@ -384,7 +384,7 @@ def run_takeover(site):
 
 def take_backup(site, folder):
     """Take a backup. If the connect string is not enough, the command must say why, and the file must be."""
-    if "peer_sasl" in site.kind.peer_protection:
+    if "peer_sasl" in site.kind.peer_protection or site.kind.has_peer_kerberos:
         stolen = site.run("backup", folder, patience=1)
         assert (stolen.exit_code != 0, "configuration file" in stolen.output) == (True, True), stolen.output
         site.expect("backup", folder, says="holds the tree", ensemble=site.config_file(pick_server(site)))

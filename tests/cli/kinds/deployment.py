@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -13,6 +13,7 @@ from pathlib import Path
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from tests.compatibility.interop.kdc import REALM, running_kdc
 from tests.kit import launcher
 from tests.kit.certificates import Authority
 from tests.kit.launcher import Server, checkout_variables, free_ports, peer_table, serve_command, wait_until
@@ -47,6 +48,7 @@ class Deployment:
         self.servers = {sid: Server(folder / f"server{sid}.log", self.port) for sid in kind.ids}
         self.members = list(kind.ids)
         self._balancer = None
+        self._realm = ExitStack()
         self.token = self._write_secret("token", "an-example-token-of-enough-length")
         login = "digest:super:secret\n" + "sasl:alice:secret\n" * kind.requires_login
         self.options = {"--auth-file": self._write_secret("login", login), "--admin-token-file": self.token}
@@ -63,6 +65,11 @@ class Deployment:
             self.write_config(sid)
 
     def __enter__(self):
+        if self.kind.has_peer_kerberos:
+            (directory := self.folder / "realm").mkdir()
+            kdc = self._realm.enter_context(running_kdc(directory))
+            for sid in self.kind.ids:
+                kdc.add_keytab(f"peer{sid}", f"zookeeper/{self.host(sid)}")
         if self.kind.has_balancer:
             self._balancer = socket.create_server((BALANCER_HOST, self.port))
             threading.Thread(target=self._balance, daemon=True).start()
@@ -71,6 +78,7 @@ class Deployment:
     def __exit__(self, *_):
         for server in self.servers.values():
             server.kill()
+        self._realm.close()
         if self._balancer is not None:
             with self._balancer, suppress(OSError):
                 self._balancer.shutdown(socket.SHUT_RDWR)
@@ -134,10 +142,24 @@ class Deployment:
             lines += ["enforce.auth.enabled=true", "enforce.auth.schemes=sasl"]
             option = f"-Djava.security.auth.login.config={self._write_secret('jaas.conf', JAAS)}"
             file.with_name("java.env").write_text(f'SERVER_JVMFLAGS="{option}"\n')
+        if kind.has_peer_kerberos:
+            lines += self._write_peer_kerberos(sid)
         lines += [f"observerMasterPort={self.master_port}"] * kind.has_observer_masters
         lines += [f"oraclePath={file.with_name('oracle')}"] * kind.has_tie_breaker
         lines += ["4lw.commands.whitelist=*"] * bool(kind.zookeepers)
         self._write_secret(file, "\n".join([*lines, ""]))
+
+    def _write_peer_kerberos(self, sid):
+        """Write the JAAS file and the ``java.env`` of a server, and return the lines for its ``zoo.cfg``."""
+        options = (
+            f'keyTab="{self.folder.as_posix()}/realm/peer{sid}.keytab" principal="zookeeper/{self.host(sid)}@{REALM}"'
+        )
+        section = f"{{ com.sun.security.auth.module.Krb5LoginModule required {options}; }};\n"
+        jaas = self._write_secret(f"jaas{sid}.conf", f"QuorumServer {section}QuorumLearner {section}")
+        option = f"-Djava.security.auth.login.config={jaas.as_posix()}"
+        self.config_file(sid).with_name("java.env").write_text(f'SERVER_JVMFLAGS="{option}"\n')
+        switches = (f"quorum.auth.{key}=true" for key in ("enableSasl", "learnerRequireSasl", "serverRequireSasl"))
+        return [*switches, "quorum.auth.kerberos.servicePrincipal=zookeeper/_HOST"]
 
     def _write_peers_toml(self, sid):
         text = "[ensemble]\ntick_time_ms = 500\ninit_limit_ticks = 40\nsync_limit_ticks = 20\n"

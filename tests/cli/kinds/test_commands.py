@@ -11,6 +11,7 @@ from tests.cli.kinds.cases import CASES, PROBES, WITHOUT_ENSEMBLE
 from tests.cli.kinds.deployment import Deployment
 from tests.cli.kinds.kinds import KINDS, SAME_SHAPE
 from tests.cli.kinds.runner import run_cases
+from tests.compatibility.interop.kdc import kdc_missing
 from tests.kit.launcher import java_missing
 from tests.kit.samples import sample
 from trioquorum.cli import app
@@ -28,6 +29,8 @@ IN_CI = [("tie-breaker", "degraded"), ("leader-serves-no", "degraded"), ("websoc
 @pytest.mark.parametrize(("name", "state"), sample(ENSEMBLES, long=IN_CI))
 def test_every_command(name, state, tmp_path):
     if KINDS[name].zookeepers and (missing := java_missing()):
+        pytest.skip(missing)
+    if KINDS[name].has_peer_kerberos and (missing := kdc_missing()):
         pytest.skip(missing)
     run_cases(name, state, tmp_path)
 

@@ -25,10 +25,15 @@ TRUSTED = "TRUSTED.ORG"
 
 TOOLS = ("krb5kdc", "kdb5_util", "kadmin.local", "kinit", "klist", "kdestroy")
 
-needs_kdc = pytest.mark.skipif(
-    not all(map(shutil.which, TOOLS)) or find_spec("gssapi") is None,
-    reason="krb5-kdc, krb5-admin-server, krb5-user and trioquorum[kerberos] are not all installed",
-)
+
+def kdc_missing() -> str | None:
+    """Return the reason why no KDC can run here, or ``None`` if one can."""
+    if all(map(shutil.which, TOOLS)) and find_spec("gssapi") is not None:
+        return None
+    return "krb5-kdc, krb5-admin-server, krb5-user and trioquorum[kerberos] are not all installed"
+
+
+needs_kdc = pytest.mark.skipif(kdc_missing() is not None, reason=str(kdc_missing()))
 
 
 def call(*command: object) -> str:
@@ -92,10 +97,9 @@ def write_configuration(folder: Path) -> None:
     )
 
 
-@pytest.fixture(scope="module")
-def kdc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kdc]:
+@contextmanager
+def running_kdc(folder: Path) -> Iterator[Kdc]:
     """Run a KDC and set up the environment for its realm, with server and client keytabs in KRB5_TEST_ENV."""
-    folder = tmp_path_factory.mktemp("realm")
     write_configuration(folder)
     (folder / "kdc.log").touch()
     variables = {
@@ -122,6 +126,13 @@ def kdc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kdc]:
                 yield started
             finally:
                 process.terminate()
+
+
+@pytest.fixture(scope="module")
+def kdc(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kdc]:
+    """Run a KDC for a whole module."""
+    with running_kdc(tmp_path_factory.mktemp("realm")) as started:
+        yield started
 
 
 @pytest.fixture(scope="module")

@@ -94,6 +94,7 @@
 - portUnification
 - preAllocSize
 - quorum.auth.enableSasl
+- quorum.auth.kerberos.servicePrincipal
 - quorum.auth.learner.saslLoginContext
 - quorum.auth.learnerRequireSasl
 - quorum.auth.server.saslLoginContext
