@@ -11,7 +11,7 @@ import trio
 from typer.testing import CliRunner
 
 import trioquorum
-from tests.kit.certificates import Authority
+from tests.kit.certificates import Authority, openssl
 from tests.kit.launcher import peer_table
 from trioquorum.cli import app
 from trioquorum.config import load_peers_toml
@@ -21,6 +21,7 @@ from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.server.peer.environment import Surroundings, peer_transports
 from trioquorum.server.peer.links.security import require_authentication
+from trioquorum.server.tls.settings_checks import inspect_settings
 from trioquorum.transport import Address, Transports
 
 USERS = '[auth]\nsasl_users = {billing = "b"}\n'
@@ -96,6 +97,59 @@ def test_users_need_protected_peer_ports(write_file, network):
         assert bool(find_refusal(msgspec.structs.replace(config, membership_source=None))) == bool(refusal)
         is_warned = any("accept any connection" in each for each in config_warnings(config))
         assert is_warned == (is_reachable and is_open and not refusal), (clients, peers)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("clients", "peers", "signer", "is_refused"),
+    [
+        ("upper", "root", "root", True),
+        ("lower", "upper", "upper", True),
+        ("lower upper", "root", "root", True),
+        ("lower", "root", "lower", True),
+        ("stranger upper", "sibling root", "root", True),
+        ("root", "upper", "upper", False),
+        ("upper", "sibling", "sibling", False),
+        ("lower", "stranger", "lower", False),
+    ],
+)
+def test_check_refuses_a_clients_ca_below_that_of_the_peers(write_file, tmp_path, clients, peers, signer, is_refused):
+    """``clients`` and ``peers`` name the CAs in the two trust files, and ``signer`` the CA of the server's chain."""
+    cas = {name: Authority(tmp_path, name) for name in ("root", "stranger")}
+    for name, above in (("upper", "root"), ("sibling", "root"), ("lower", "upper")):
+        cas[name] = Authority(tmp_path, name, above=cas[above])
+    chain = cas[signer].issue("server.pem", "10.0.0.1")
+    chain.write_text(chain.read_text() + cas["upper"].file.read_text() * (signer == "lower"))
+    for directory, names in (("clients", clients), ("peers", peers)):
+        (tmp_path / directory / "ca.pem").write_text("".join(cas[name].file.read_text() for name in names.split()))
+    tables = TLS.format("tls", "clients") + TLS.format("peer_tls", "peers")
+    checked = CliRunner().invoke(app, ["check", str(write_file(tables)), "--id", "1"])
+    assert (checked.exit_code, "below that of the peers" in checked.stderr) == (2 * is_refused, is_refused)
+    assert not find_refusal(load_peers_toml(write_file(tables + SASL), 1))
+
+
+@pytest.mark.parametrize(
+    ("trusted", "more", "is_warned"), [("root", "", True), ("root", SASL, False), ("own", "", False)]
+)
+def test_clients_ca_of_unknown_origin_gives_a_warning(write_file, tmp_path, trusted, more, is_warned):
+    cas = {"root": Authority(tmp_path, "root")}
+    for name, above in (("own", "root"), ("upper", "root"), ("lower", "upper")):
+        cas[name] = Authority(tmp_path, name, above=cas[above])
+    cas["own"].issue("server.pem")
+    cas["lower"].file.replace(tmp_path / "clients/ca.pem")
+    cas[trusted].file.replace(tmp_path / "peers/ca.pem")
+    config = load_peers_toml(write_file(TLS.format("tls", "clients") + TLS.format("peer_tls", "peers") + more), 1)
+    assert any("cannot be checked whether" in each.text for each in inspect_settings(config)) == is_warned
+
+
+@pytest.mark.slow
+@pytest.mark.realtime
+def test_separate_root_cas_with_one_name_are_not_shared(write_file, tmp_path):
+    for name in ("clients", "peers"):
+        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout ca.key"
+        openssl(tmp_path / name, f"req -x509 {key} -subj /CN=ca -addext authorityKeyIdentifier=none -out ca.pem")
+    tables = TLS.format("tls", "clients") + TLS.format("peer_tls", "peers")
+    assert not find_refusal(load_peers_toml(write_file(tables), 1))
 
 
 def test_refusal_of_a_trust_store_without_a_tls_port_names_a_remedy_that_works(write_file, tmp_path):

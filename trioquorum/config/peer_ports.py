@@ -100,7 +100,7 @@ def judge_peer_port(config: ServerConfig, address: Address, *, carries_sasl: boo
     """Decide whether the peer ``address`` of a server with ``config`` is protected, and whether it may be served.
 
     ``carries_sasl``: the links of the address's plug-in transport are known to expose their bytes, as SASL needs.
-    ``shares_ca``: a CA of ``inbound_tls`` is also trusted for client certificates.
+    ``shares_ca``: a CA of ``inbound_tls`` is also trusted for client certificates, or is above such a CA.
     """
     admits, remedy = _find_admission(config, address.scheme, carries_sasl=carries_sasl, shares_ca=shares_ca)
     is_open = admits is not Admission.SERVERS and not config.trust_peer_network and not is_local(config, address)
@@ -171,7 +171,10 @@ def _describe_way_around_logins(config: ServerConfig, address: Address, admits: 
     """Return the refusal of an open port on a server with users, or an empty string for an explicit rolling step."""
     has_logins = _has_logins(config)
     if admits is Admission.CLIENTS:
-        problem = f"clients and peers share a CA, so a client could copy all znodes from {address}."
+        problem = (
+            "clients and peers share a CA, or the clients' CA is below that of the peers, so a client could copy all "
+            f"znodes from {address}."
+        )
     elif has_logins:
         problem = f"clients log in, but any machine could copy all znodes from {address} without a login."
     else:
