@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from trioquorum.cli import app
 from trioquorum.config.keytabs import find_peer_kerberos
 from trioquorum.config.peer_principals import Principal
+from trioquorum.config.report import config_warnings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.events import Events
@@ -60,6 +61,20 @@ def test_placeholder_becomes_the_listed_host_in_lower_case(service, target):
 def test_service_principal_has_zookeepers_default(write_config, value, service):
     config, _ = load_zoo_cfg(write_config(f"quorum.auth.kerberos.servicePrincipal={value}", "fips-mode=true"))
     assert find_peer_kerberos(config).service == service
+
+
+@pytest.mark.parametrize(("service", "is_warned"), [("zk/_HOST", False), ("", True), ("other/_HOST", True)])
+def test_service_that_is_not_the_servers_principal_gives_a_warning(write_config, service, is_warned):
+    config, _ = load_zoo_cfg(write_config(f"quorum.auth.kerberos.servicePrincipal={service}"))
+    assert any("would request tickets" in each for each in config_warnings(config)) == is_warned
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="not applicable: Windows has no modes")
+@pytest.mark.parametrize("uses_kerberos", [False, True])
+def test_readable_jaas_file_gives_a_warning_only_with_passwords(write_config, uses_kerberos):
+    file = write_config(uses_kerberos=uses_kerberos)
+    file.with_name("jaas.conf").chmod(0o644)
+    assert any("holds a secret" in each for each in load_zoo_cfg(file)[1]) != uses_kerberos
 
 
 def test_java_option_must_name_the_file_that_the_library_reads(write_config, tmp_path):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from trioquorum.config import ServerConfig
 from trioquorum.config.checks import peer_addresses
 from trioquorum.config.keytabs import find_peer_kerberos
-from trioquorum.config.peer_principals import Principal
+from trioquorum.config.peer_principals import Principal, describe_wrong_service
 from trioquorum.transport import WILDCARD_HOSTS
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ def find_problems(files: Sequence[File], versions: Collection[Version], to: Kind
     for file in files:
         if versions or to == "ZooKeeper":
             yield from _check_against_zookeeper(file, versions)
-        if to == "trioquorum":
-            yield from _check_service(file)
+        if to == "trioquorum" and file.my_id is not None:
+            yield from (f"{file.path}: {line}" for line in describe_wrong_service(file.config))
     for caller, called in permutations(files, 2) if to == "trioquorum" else ():
         yield from _check_admission(caller, called)
 
@@ -63,22 +63,6 @@ def _check_against_zookeeper(file: File, versions: Collection[Version]) -> Itera
         yield (
             f"{file.path}: ZooKeeper would refuse {learner}, which has no host of the server list; use "
             f"{learner._replace(host='HOST')} in the JAAS section QuorumLearner, with this server's listed HOST"
-        )
-
-
-def _check_service(file: File) -> Iterator[str]:
-    """Yield a reason if the other servers would request tickets for a principal that the server of ``file`` lacks."""
-    settings, me = find_peer_kerberos(file.config), file.config.me
-    if settings is None or me is None or file.my_id is None or me.quorum.host in WILDCARD_HOSTS:
-        return
-    if (learner := _read_learner(file.config)) is None:
-        return
-    target = Principal.parse(settings.service, learner.realm).expand_host(me.quorum.host)
-    own = Principal.parse(settings.server_principal, target.realm)
-    if Principal.parse(str(target), own.realm) != own:
-        yield (
-            f"{file.path}: trioquorum would request tickets for {target}, but this server accepts only those for "
-            f"{own}; correct quorum.auth.kerberos.servicePrincipal, or list each server by the host in its principal"
         )
 
 
