@@ -154,6 +154,17 @@ def test_single_voter_grows_by_a_restart_with_a_longer_list(kdc, tmp_path):
 
 
 @pytest.mark.nightly
+def test_backup_reaches_its_own_server_at_a_wildcard_address(kdc, tmp_path):
+    with KerberosEnsemble(kdc, tmp_path, ["ours"], ["standaloneEnabled=false"]) as ensemble:
+        ensemble.server_lines[1] = f"server.1=0.0.0.0:{ensemble.quorum_ports[1]}:{ensemble.election_ports[1]}"
+        ensemble.become(1, "ours")
+        ensemble.wait_serving()
+        file = ensemble.config_file(1)
+        flags = f"-D{JAAS_FILE}={ensemble.jaas_file}"
+        assert "from tcp://0.0.0.0" in run("backup", tmp_path / "backup", "--ensemble", file, SERVER_JVMFLAGS=flags)
+
+
+@pytest.mark.nightly
 def test_observer_admits_only_members_and_follows_a_new_leader(kdc, tmp_path):
     with KerberosEnsemble(kdc, tmp_path, ("ours",) * 4, observers=[4]) as ensemble:
         assert ensemble.start().wait_serving()[4] == "observer"
