@@ -294,15 +294,15 @@ async def test_another_server_is_asked_after_a_snapshot(autojump_clock, knows_an
             assert (await client.exists("/a")).version == 1
 
 
-@pytest.mark.parametrize("owns", ["nothing", "ephemeral", "lock", "lock-of-another-client"])
+@pytest.mark.parametrize("owns", ["nothing", "ephemeral", "bound-ephemeral", "lock", "lock-of-another-client"])
 async def test_held_call_fails_before_its_caller_can_be_replaced(autojump_clock, owns):
     async with (
         serving() as ensemble,
         ensemble.client(request_timeout_ms=30_000) as client,
         ensemble.client() as another,
     ):
-        if owns == "ephemeral":
-            await client.create("/mine", ephemeral=True)
+        if owns.endswith("ephemeral"):
+            await (client if owns == "ephemeral" else client.this_session()).create("/mine", ephemeral=True)
         elif owns != "nothing":
             await Lock(client if owns == "lock" else another, "/lock").acquire()
         Outage(ensemble, None).lose("requests")
