@@ -16,7 +16,8 @@ from tests.kit.samples import sample
 from trioquorum.client import ConnectionLoss, SessionExpiredError, State, blocking, connect, connect_tcp, session
 from trioquorum.client.core import request_path
 from trioquorum.client.leases.lease import LEASE_SHARE, RENEWAL_FRACTION
-from trioquorum.client.recipes import Lock
+from trioquorum.client.recipes import DoubleBarrier, Lock, Semaphore
+from trioquorum.config import Settings
 from trioquorum.errors import LocalProtocolError
 from trioquorum.testing import open_ensemble
 from trioquorum.wire.client import event_frame
@@ -298,3 +299,35 @@ def test_failed_blocking_call_frees_its_data(failure, server, path):
             for _ in range(FAILED_CALLS):
                 with pytest.raises(SessionExpiredError if is_ended else LocalProtocolError):
                     client.set("/", bytes(VALUE_BYTES))
+
+
+HOLDERS = {
+    "lock": lambda client: Lock(client, "/held"),
+    "semaphore": lambda client: Semaphore(client, "/held", 2),
+    "barrier": lambda client: DoubleBarrier(client, "/held", 1).together(),
+}
+
+
+@pytest.mark.parametrize("situation", ["healthy", "local sessions", "lost renewal"])
+@pytest.mark.parametrize("holder", HOLDERS)
+async def test_first_create2_of_a_holder_is_checked_and_not_overtaken(autojump_clock, holder, situation):
+    class Observer:
+        def sent(self, _core, request):
+            ops.append(request.op)
+            if situation == "lost renewal" and request.op == Op.SYNC and ops.count(Op.SYNC) == 1:
+                network.break_links("client", "peer1")
+
+        def saw(self, _core, _effect):
+            pass
+
+    ops, network, settings = (
+        [],
+        MemoryNetwork(),
+        Settings(local_sessions=situation == "local sessions", local_sessions_upgrading=True),
+    )
+    async with open_ensemble(network, settings=settings) as ensemble:
+        await ensemble.wait_serving()
+        async with ensemble.client(1, observer=Observer()) as client, HOLDERS[holder](client):
+            before = len(ops)
+            await client.map(lambda call, path: call(path), [client.create2, client.create], ["/a", "/a/b"])
+            assert ops[before:] == [Op.MULTI, Op.MULTI]

@@ -112,11 +112,8 @@ async def test_every_write_returns_its_true_result(autojump_clock, role, fault, 
 
 
 @pytest.mark.parametrize("lost", ["requests", "replies"])
-@pytest.mark.parametrize("knows_servers", [False, True])
-async def test_write_under_a_lock_returns_its_result(autojump_clock, lost, knows_servers):
+async def test_write_under_a_lock_returns_its_result(autojump_clock, lost):
     async with serving() as ensemble, ensemble.client() as client, Lock(client, "/lock") as handle:
-        if knows_servers:  # The first create2 under a lock asks whether the servers can check it.
-            await client.create2("/first")
         async with losing(ensemble, lost) as outage:
             await outage.start(client.create2("/a"))
             await outage.start(client.create("/job-", sequence=True))
