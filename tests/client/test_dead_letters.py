@@ -14,6 +14,7 @@ from trioquorum.client import Acl, NoAuthError, Perm, SessionExpiredError, Timed
 from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.client.recipes import Lock, Queue, delivery_count, queue_backoff
 from trioquorum.client.recipes.dead_letters import ERROR_CHARS_MAX, NO_ERROR_REPORTED
+from trioquorum.client.recovery import Recovery
 from trioquorum.errors import LocalProtocolError
 
 realtime = pytest.mark.realtime
@@ -232,13 +233,35 @@ def test_lost_reply_while_the_largest_job_moves_leaves_one_intact_letter():
     play(scenario)
 
 
-def test_job_that_is_too_large_to_move_stays_claimed_and_stops_no_other(caplog):
+@pytest.mark.parametrize("client_limit", [REQUEST_BYTES_MAX, 80_000_000])
+@pytest.mark.parametrize("producer", ["put", "another library"])
+@pytest.mark.parametrize("has_recovery", [True, False])
+def test_largest_job_of_any_producer_becomes_a_dead_letter(client_limit, producer, has_recovery, monkeypatch):
+    if not has_recovery:  # as with ZooKeeper's servers
+        monkeypatch.setattr(Recovery, "hold", lambda *_: False)
+
     async def scenario(scene):
-        async with scene.client() as client:
-            queue = Queue(client, "/q", max_deliveries=1)
-            await client.create("/q/entries/entry-100-", b"x" * (REQUEST_BYTES_MAX - 80), sequence=True, parents=True)
-            await queue.put(b"next")
-            await fail_once(queue)
+        async with scene.client() as client, scene.client("consumer") as consumer:
+            consumer.shared_session.core._request_bytes_max = client_limit
+            if producer == "put":
+                job = await put_largest(Queue(client, "/q"), 0)
+            else:
+                job = b"x" * (REQUEST_BYTES_MAX - 80)
+                await client.create("/q/entries/entry-100-", job, sequence=True, parents=True)
+            await fail_once(queue := Queue(consumer, "/q", max_deliveries=1), ValueError("x" * 300))
+            await trio.sleep(30)
+            assert [letter.data == job for letter in await queue.dead_letters()] == [True]
+            assert (await queue.size(), await client.get_children("/q/taken")) == (0, [])
+
+    play(scenario)
+
+
+def test_job_above_the_consumers_own_limit_stays_claimed_and_stops_no_other(caplog):
+    async def scenario(scene):
+        async with scene.client() as client, scene.client("consumer") as consumer:
+            consumer.shared_session.core._request_bytes_max = 10_000
+            await Queue(client, "/q").put_all([bytes(20_000), b"next"])
+            await fail_once(queue := Queue(consumer, "/q", max_deliveries=1))
             async with queue.taken(timeout=0) as data:
                 assert data == b"next"
             assert (await queue.size(), await queue.dead_letters()) == (1, [])

@@ -4,11 +4,15 @@ Each is a child of ``PATH/dead``, where kazoo and earlier releases never look. I
 count and the error, followed by the entry's data. One transaction moves an entry in either direction.
 
 That transaction must fit into a request, so the error of a large entry is shortened. The very largest entries leave no
-space for the line of JSON. They are moved without it, and a second request adds it.
+space for the line of JSON. They are moved without it, and a second request adds it. Another library can put an entry
+that fits into no transaction at all. Such an entry is copied and then deleted, so a crash can leave two letters.
+
+The client's limit for requests may exceed that of the servers, which close the connection on a larger request. So a
+large request also counts as too large if its connection breaks.
 """
 
 import traceback
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -17,10 +21,11 @@ import msgspec
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client
+from trioquorum.client.core import REQUEST_BYTES_MAX
 from trioquorum.client.recipes.queue_claims import EntryClaim
 from trioquorum.client.recipes.queue_index import sort_key
 from trioquorum.client.recipes.queue_puts import new_entry_prefix
-from trioquorum.client.recipes.retry import ensure, retry_call
+from trioquorum.client.recipes.retry import ensure, retry_call, wait_writable
 from trioquorum.client.recipes.waiters import describe
 from trioquorum.client.transaction import Transaction
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed, leaves
@@ -29,6 +34,9 @@ from trioquorum.wire.records import Acl, Perm
 ERROR_CHARS_MAX: Final = 1000
 ERROR_CHARS_MIN: Final = 50
 """An error is shortened to less than this only in a request of its own, which has more space than the transaction."""
+
+LARGE_ENTRY_BYTES: Final = REQUEST_BYTES_MAX // 2
+"""The requests that move a smaller entry fit the servers' default limit."""
 
 NO_ERROR_REPORTED: Final = "no error was reported: the consumer may have crashed or lost its session"
 
@@ -63,15 +71,48 @@ async def move_to_dead_letters(claim: EntryClaim, data: bytes, deliveries: int, 
     If the servers refuse the letter, the claim is kept, so that the entry neither is lost nor stops other consumers.
     """
     LOGGER.warning("moving %s to the dead letters after delivery %d: %s", claim.entry_path, deliveries, error)
+    guard = _RetryGuard(claim.session, data)
+
+    async def add_move(letter: bytes, batch: Transaction) -> None:
+        await guard.check()
+        await _add_move(claim, letter, batch)
+
     try:
         for letter in _encode_shorter(data, deliveries, error, ERROR_CHARS_MIN):
-            with suppress(LocalProtocolError):  # The request is too large, and was not sent.
-                await claim.release(partial(_add_move, claim, letter))
+            with suppress(LocalProtocolError):  # The request is too large, and was not executed.
+                await claim.release(partial(add_move, letter))
                 return
         await _move_largest(claim, data, deliveries, error)
     except (RequestFailed, LocalProtocolError) as refusal:
         problem = "cannot move %s to the dead letters, so it stays claimed until this client's session ends: %s"
         LOGGER.error(problem, claim.entry_path, refusal)
+
+
+class _RetryGuard:
+    """Keeps the requests that contain a large entry from being retried on another connection."""
+
+    def __init__(self, session: Client, data: bytes) -> None:
+        self._session = session
+        self._is_large = len(data) >= LARGE_ENTRY_BYTES
+        self._connected_at: float | None = None
+
+    async def check(self) -> None:
+        """Raise ``LocalProtocolError`` if the entry is large, and the connection has broken since the first check."""
+        if self._is_large:
+            await wait_writable(self._session)
+            connected_at = self._session.shared_session.handshake_sent_at
+            if self._connected_at not in (None, connected_at):
+                raise LocalProtocolError("the connection broke, so the request may exceed the servers' jute.maxbuffer")
+            self._connected_at = connected_at
+
+    async def retry[T](self, write: Callable[[], Awaitable[T]], *ignored: Code) -> T | None:
+        """Run ``retry_call``, with a check before each attempt."""
+
+        async def attempt() -> T:
+            await self.check()
+            return await write()
+
+        return await retry_call(attempt, *ignored)
 
 
 def _encode_shorter(data: bytes, deliveries: int, error: str, chars_min: int) -> Iterator[bytes]:
@@ -92,16 +133,27 @@ async def _add_move(claim: EntryClaim, letter: bytes, batch: Transaction, prefix
 
 
 async def _move_largest(claim: EntryClaim, data: bytes, deliveries: int, error: str) -> None:
-    """Move an entry in a transaction that is smaller than its ``put``. Then add the header, and release the claim."""
+    """Move an entry in a request that is smaller than its ``put``. Then add the header, and release the claim."""
+    session, prefix = claim.session, f"entry-{sort_key(claim.name)[0]:03d}-"
 
     async def move() -> str:
-        await _add_move(claim, data, batch := claim.session.transaction(), f"entry-{sort_key(claim.name)[0]:03d}-")
+        await _add_move(claim, data, batch := session.transaction(), prefix)
         return str((await batch.commit())[-1])
 
-    if path := await retry_call(move, Code.NONODE):
+    async def copy() -> str:
+        await session.sync()  # The move may have been executed before its connection broke.
+        acl = await _read_acl_for_copy(session, claim.entry_path)
+        return await session.create(f"{claim.queue}/dead/{prefix}", data, acl=acl, sequence=True)
+
+    try:
+        path = await _RetryGuard(session, data).retry(move, Code.NONODE)
+    except LocalProtocolError:
+        if path := await _RetryGuard(session, data).retry(copy, Code.NONODE):
+            await retry_call(partial(session.delete, claim.entry_path), Code.NONODE)
+    if path:
         for letter in _encode_shorter(data, deliveries, error, 0):
             with suppress(LocalProtocolError):
-                await retry_call(partial(claim.session.set, path, letter), Code.NONODE, Code.NOAUTH)
+                await _RetryGuard(session, data).retry(partial(session.set, path, letter), Code.NONODE, Code.NOAUTH)
                 break
     await claim.release()
 
