@@ -49,10 +49,10 @@ def write_in_batches(client: Client, paths: Sequence[str]) -> list[Any]:
 def list_methods(client: Client, kazoo: KazooClient, paths: Sequence[str]) -> Methods:
     return {
         ("read", KAZOO): lambda: [each.get() for each in [kazoo.get_async(path) for path in paths]],
-        ("read", "map"): lambda: list(client.map(client.get, paths)),
+        ("read", "map"): lambda: client.map(client.get, paths),
         ("read", "reads()"): lambda: read_in_batches(client, paths),
         ("write", KAZOO): lambda: [each.get() for each in [kazoo.set_async(path, DATA) for path in paths]],
-        ("write", "map"): lambda: list(client.map(client.set, paths, data=DATA)),
+        ("write", "map"): lambda: client.map(client.set, paths, data=DATA),
         ("write", "transaction()"): lambda: write_in_batches(client, paths),
     }
 
@@ -89,5 +89,5 @@ def main(arguments: Sequence[str]) -> None:
         kazoo.start()
         stack.callback(kazoo.close)
         stack.callback(kazoo.stop)
-        paths = list(client.map(client.create, (f"/znode-{number}" for number in range(options.znodes)), data=DATA))
+        paths = client.map(client.create, (f"/znode-{number}" for number in range(options.znodes)), data=DATA)
         compare(list_methods(client, kazoo, paths), options.znodes, options.rounds)
