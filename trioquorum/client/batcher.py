@@ -4,15 +4,19 @@ A client cannot query the servers' request limit (``jute.maxbuffer``), and a ser
 above it. That looks like any other connection loss, after which a write may or may not have been applied. So the
 batcher reconnects, syncs, and has its caller inspect the tree. A batch that was not applied is sent again in halves,
 and later batches keep to the smaller size.
+
+The client would itself repeat a write that the servers prove was not executed, and so break its connection again. It
+does that only for a batch that cannot be divided, or that is no larger than one that was applied.
 """
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import nullcontext
 from typing import Final, Generic, Protocol, Self, TypeVar
 
 import anyio.lowlevel
 
-from trioquorum.client.failures import FailureKind, classify
+from trioquorum.client.failures import FailureKind, SizeTrial, classify
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed, TransactionFailed
 
 OPERATIONS_MAX: Final = 1000
@@ -65,6 +69,7 @@ class Batcher(Generic[W]):
         self._was_applied = was_applied
         self._on_applied = on_applied
         self._bytes_max = BYTES_MAX
+        self._applied_bytes_max = 0
 
     async def send(self, writes: Iterable[W]) -> None:
         """Apply all ``writes``. After an error, the earlier batches remain applied.
@@ -80,10 +85,14 @@ class Batcher(Generic[W]):
                 queue.extendleft(reversed(parts))
             batch = take_batch(queue, self._bytes_max)
             divisible = len(batch) > 1 or len(batch[0].split()) > 1
+            size, trial = sum(write.size for write in batch), SizeTrial()
             try:
-                await self._commit(batch)
+                with trial if divisible and size > self._applied_bytes_max else nullcontext():
+                    await self._commit(batch)
             except (RequestFailed, LocalProtocolError) as error:
-                if isinstance(error, RequestFailed) and classify(error) is FailureKind.UNKNOWN:
+                if trial.was_dropped:
+                    applied = False
+                elif isinstance(error, RequestFailed) and classify(error) is FailureKind.UNKNOWN:
                     await reconnect(self._sync)  # noqa: ASYNC120
                     applied = await self._was_applied(batch)  # noqa: ASYNC120
                 elif divisible and _is_too_long(error):
@@ -92,12 +101,12 @@ class Batcher(Generic[W]):
                     raise
                 if not applied:
                     if divisible:
-                        self._bytes_max = sum(write.size for write in batch) // 2
+                        self._bytes_max = size // 2
                     elif (failures := failures + 1) == ATTEMPTS_MAX:
                         raise
                     queue.extendleft(reversed(batch))
                     continue
-            failures = 0
+            failures, self._applied_bytes_max = 0, max(self._applied_bytes_max, size)
             self._on_applied(batch)
 
 

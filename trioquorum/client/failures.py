@@ -48,6 +48,27 @@ class ReplyTooLarge(ConnectionLoss):
     """The client has dropped its connection, because the reply to this read exceeds its limit. A retry would too."""
 
 
+class SizeTrial:
+    """Marks the first write in a ``with`` block as one that may be too large, and that its caller can divide.
+
+    If its connection breaks before it is executed, that write raises ``ConnectionLoss`` instead of being sent again.
+    """
+
+    def __init__(self) -> None:
+        self.has_write = False
+        self.was_dropped = False
+        """True once the servers have proved that the write was not executed."""
+
+    def __enter__(self) -> None:
+        self._token = SIZE_TRIAL.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        SIZE_TRIAL.reset(self._token)
+
+
+SIZE_TRIAL: Final[ContextVar[SizeTrial | None]] = ContextVar("trioquorum.client.size_trial", default=None)
+
+
 def classify(error: RequestFailed) -> FailureKind:
     """Return the kind of a failure."""
     if isinstance(error, ReplyTooLarge):
