@@ -247,6 +247,27 @@ async def test_oversized_write_stops_the_writes_after_it(autojump_clock):
         assert sum(state.connected for state in states) == 4
 
 
+async def test_servers_keep_the_results_of_a_thousand_operations(autojump_clock):
+    operations = 20
+    async with serving() as ensemble, ensemble.client() as client:
+        await client.create("/a")
+        batch = client.transaction()
+        for _ in range(operations):
+            batch.set("/a", bytes(100))
+        await client.map(lambda _: batch.commit(), range(2500 // operations))  # The next ones cause an eviction.
+        results = []
+
+        async def commit():
+            results.append(await batch.commit())
+
+        async with losing(ensemble, "replies"), trio.open_nursery() as nursery:
+            for _ in range(1000 // operations):
+                nursery.start_soon(commit)
+            await trio.sleep(0.5)
+            Outage(ensemble, None).reconnect()
+        assert len({each[-1].version for each in results}) == 1000 // operations
+
+
 @pytest.mark.parametrize(
     ("options", "failure"),
     [
