@@ -1,6 +1,7 @@
 """The client in processes that real libraries have changed. Each runs in its own process, and exports nothing."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -180,6 +181,8 @@ def test_django_under_uwsgi_with_the_fork_hooks_that_the_manual_requires(uwsgi):
     for _ in range(4):
         with direct.open(f"http://127.0.0.1:{port}/", timeout=60) as response:
             assert response.read() == b"(True, 1, True)", log.read_text()
+    warned = re.findall(r"forked the worker (\d+) .*--py-call-uwsgi-fork-hooks", log.read_text())
+    assert 0 < len(warned) == len(set(warned))
 
 
 def test_uwsgi_without_threads_is_refused(monkeypatch):
