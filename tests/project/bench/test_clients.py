@@ -12,12 +12,19 @@ from trioquorum.testing import ZooKeeper
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
 
 
-@pytest.mark.parametrize("work", clients.WORKS)
-@pytest.mark.parametrize("kind", clients.KINDS)
+@pytest.mark.parametrize(
+    ("kind", "work"),
+    [
+        (kind, work)
+        for kind in clients.KINDS
+        for work in (*clients.WORKS, "lock", "job", "start")
+        if clients.is_supported(kind, work)
+    ],
+)
 def test_concurrent_calls_are_measured(kind, work, capsys):
     with ZooKeeper() as server:
         server.load({clients.PATH: clients.DATA})
-        clients.measure(kind, server.hosts, 4, work, 1.0)
+        clients.measure(kind, server.hosts, 1 if work == "job" else 4, work, 1.0)
     rate, *_ = json.loads(capsys.readouterr().out)
     assert rate > 0
 
