@@ -16,6 +16,9 @@ from trioquorum.client.recipes import Lock, Queue, delivery_count, queue_backoff
 from trioquorum.client.recipes.dead_letters import ERROR_CHARS_MAX, NO_ERROR_REPORTED
 from trioquorum.client.recovery import Recovery
 from trioquorum.errors import LocalProtocolError
+from trioquorum.limits import Limits
+from trioquorum.testing import open_ensemble
+from trioquorum_transports.memory import MemoryNetwork
 
 realtime = pytest.mark.realtime
 
@@ -233,6 +236,7 @@ def test_lost_reply_while_the_largest_job_moves_leaves_one_intact_letter():
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_limit", [REQUEST_BYTES_MAX, 80_000_000])
 @pytest.mark.parametrize("producer", ["put", "another library"])
 @pytest.mark.parametrize("has_recovery", [True, False])
@@ -254,6 +258,17 @@ def test_largest_job_of_any_producer_becomes_a_dead_letter(client_limit, produce
             assert (await queue.size(), await client.get_children("/q/taken")) == (0, [])
 
     play(scenario)
+
+
+async def test_job_near_a_lowered_limit_of_the_servers_becomes_a_dead_letter(autojump_clock):
+    async with open_ensemble(MemoryNetwork(), peers=1, limits=Limits(client_frame_bytes_max=100_000)) as ensemble:
+        await ensemble.wait_serving()
+        async with ensemble.client() as client:
+            await (queue := Queue(client, "/q", max_deliveries=1)).put(job := bytes(99_500))
+            await fail_once(queue, ValueError("x" * 900))
+            await trio.sleep(30)
+            assert [(letter.data, letter.deliveries) for letter in await queue.dead_letters()] == [(job, 1)]
+            assert await client.get_children("/q/taken") == []
 
 
 def test_job_above_the_consumers_own_limit_stays_claimed_and_stops_no_other(caplog):

@@ -3,12 +3,14 @@
 import logging
 from contextlib import asynccontextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from tests.simulator.kit import events_of
 from trioquorum.client import Acl, BadVersionError, ConnectionLoss, RequestFailed, TransactionFailed
+from trioquorum.client.batcher import Batcher
 from trioquorum.client.recipes import Lock
 from trioquorum.client.settling import Failure
 from trioquorum.config import Settings
@@ -245,6 +247,17 @@ async def test_oversized_write_stops_the_writes_after_it(autojump_clock):
         assert_failed(outage.results[1], Failure.AFTER_REFUSED)
         assert await client.get_children("/") == ["zookeeper"]
         assert sum(state.connected for state in states) == 4
+
+
+async def test_small_batch_is_sent_again_whole(autojump_clock):
+    async def commit(batch):
+        sizes.append(len(batch))
+        await client.create("/a")
+
+    sizes, write = [], SimpleNamespace(size=100, operations=1)
+    async with serving() as ensemble, ensemble.client() as client, losing(ensemble, "requests") as outage:
+        await outage.start(Batcher(client.sync, commit, None).send([write] * 3))
+    assert (outage.results, sizes) == ([None], [3])
 
 
 async def test_servers_keep_the_results_of_a_thousand_operations(autojump_clock):

@@ -6,7 +6,7 @@ batcher reconnects, syncs, and has its caller inspect the tree. A batch that was
 and later batches keep to the smaller size.
 
 The client would itself repeat a write that the servers prove was not executed, and so break its connection again. It
-does that only for a batch that cannot be divided, or that is no larger than one that was applied.
+does that only for a batch that is small, that cannot be divided, or that is no larger than one that was applied.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ from typing import Final, Generic, Protocol, Self, TypeVar
 
 import anyio.lowlevel
 
-from trioquorum.client.failures import FailureKind, SizeTrial, classify
+from trioquorum.client.failures import SUSPECT_BYTES_MIN, FailureKind, SizeTrial, classify
 from trioquorum.errors import Code, LocalProtocolError, RequestFailed, TransactionFailed
 
 OPERATIONS_MAX: Final = 1000
@@ -69,7 +69,7 @@ class Batcher(Generic[W]):
         self._was_applied = was_applied
         self._on_applied = on_applied
         self._bytes_max = BYTES_MAX
-        self._applied_bytes_max = 0
+        self._accepted_bytes = SUSPECT_BYTES_MIN
 
     async def send(self, writes: Iterable[W]) -> None:
         """Apply all ``writes``. After an error, the earlier batches remain applied.
@@ -87,7 +87,7 @@ class Batcher(Generic[W]):
             divisible = len(batch) > 1 or len(batch[0].split()) > 1
             size, trial = sum(write.size for write in batch), SizeTrial()
             try:
-                with trial if divisible and size > self._applied_bytes_max else nullcontext():
+                with trial if divisible and size > self._accepted_bytes else nullcontext():
                     await self._commit(batch)
             except (RequestFailed, LocalProtocolError) as error:
                 if trial.was_dropped:
@@ -106,7 +106,7 @@ class Batcher(Generic[W]):
                         raise
                     queue.extendleft(reversed(batch))
                     continue
-            failures, self._applied_bytes_max = 0, max(self._applied_bytes_max, size)
+            failures, self._accepted_bytes = 0, max(self._accepted_bytes, size)
             self._on_applied(batch)
 
 

@@ -25,6 +25,9 @@ BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 WARNING_INTERVAL_S: Final = 30.0
 
+SUSPECT_BYTES_MIN: Final = 8 << 10
+"""A smaller write is assumed to fit the servers' ``jute.maxbuffer``, so its size cannot have broken a connection."""
+
 _UNKNOWN: Final = frozenset((Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT, Code.OPERATIONTIMEOUT, Code.SESSIONMOVED))
 _MOST_SEVERE_FIRST: Final = (Code.SESSIONEXPIRED, Code.CONNECTIONLOSS, Code.REQUESTTIMEOUT)
 _TRANSIENT: Final = {

@@ -8,7 +8,7 @@ space for the line of JSON. They are moved without it, and a second request adds
 that fits into no transaction at all. Such an entry is copied and then deleted, so a crash can leave two letters.
 
 The client's limit for requests may exceed that of the servers, which close the connection on a larger request. So a
-large request also counts as too large if its connection breaks.
+large request also counts as too large if its connections keep breaking.
 """
 
 import traceback
@@ -21,7 +21,7 @@ import msgspec
 
 from trioquorum.client.callbacks import LOGGER
 from trioquorum.client.client import Client
-from trioquorum.client.core import REQUEST_BYTES_MAX
+from trioquorum.client.failures import SUSPECT_BYTES_MIN
 from trioquorum.client.recipes.queue_claims import EntryClaim
 from trioquorum.client.recipes.queue_index import sort_key
 from trioquorum.client.recipes.queue_puts import new_entry_prefix
@@ -35,8 +35,8 @@ ERROR_CHARS_MAX: Final = 1000
 ERROR_CHARS_MIN: Final = 50
 """An error is shortened to less than this only in a request of its own, which has more space than the transaction."""
 
-LARGE_ENTRY_BYTES: Final = REQUEST_BYTES_MAX // 2
-"""The requests that move a smaller entry fit the servers' default limit."""
+CONNECTIONS_MAX: Final = 2
+"""The number of connections on which a request with a large entry is tried. One loss may be an ordinary failover."""
 
 NO_ERROR_REPORTED: Final = "no error was reported: the consumer may have crashed or lost its session"
 
@@ -89,21 +89,20 @@ async def move_to_dead_letters(claim: EntryClaim, data: bytes, deliveries: int, 
 
 
 class _RetryGuard:
-    """Keeps the requests that contain a large entry from being retried on another connection."""
+    """Keeps the requests that contain a large entry from being retried for ever."""
 
     def __init__(self, session: Client, data: bytes) -> None:
         self._session = session
-        self._is_large = len(data) >= LARGE_ENTRY_BYTES
-        self._connected_at: float | None = None
+        self._is_large = len(data) >= SUSPECT_BYTES_MIN
+        self._handshakes: set[float] = set()
 
     async def check(self) -> None:
-        """Raise ``LocalProtocolError`` if the entry is large, and the connection has broken since the first check."""
+        """Raise ``LocalProtocolError`` if the entry is large, and was tried on ``CONNECTIONS_MAX`` connections."""
         if self._is_large:
             await wait_writable(self._session)
-            connected_at = self._session.shared_session.handshake_sent_at
-            if self._connected_at not in (None, connected_at):
+            self._handshakes.add(self._session.shared_session.handshake_sent_at)
+            if len(self._handshakes) > CONNECTIONS_MAX:
                 raise LocalProtocolError("the connection broke, so the request may exceed the servers' jute.maxbuffer")
-            self._connected_at = connected_at
 
     async def retry[T](self, write: Callable[[], Awaitable[T]], *ignored: Code) -> T | None:
         """Run ``retry_call``, with a check before each attempt."""
