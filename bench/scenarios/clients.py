@@ -144,7 +144,8 @@ def make_async_call(client: Client, work: str) -> Callable[[], Awaitable[object]
             pass
 
     calls: dict[str, Callable[[], Awaitable[object]]] = {"lock": partial(hold_async, lock), "job": job}
-    return (calls | {"get": partial(client.get, PATH), "set": partial(client.set, PATH, DATA)})[work]
+    calls.update(get=partial(client.get, PATH), set=partial(client.set, PATH, DATA))
+    return calls[work]
 
 
 async def hold_async(lock: AbstractAsyncContextManager[object]) -> None:
