@@ -16,8 +16,8 @@ import asyncio
 import importlib.util
 import re
 import types
-from collections.abc import Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ import msgspec
 import pytest
 
 from trioquorum.client import Client, connect_tcp
+from trioquorum.client.recipes import Lock
 from trioquorum.testing import ZooKeeper
 
 Scene = Callable[[Client, str], AbstractAsyncContextManager[object]]
@@ -108,6 +109,15 @@ class Turns:
         self.held = 0
         self.cut = anyio.Event()
 
+    @asynccontextmanager
+    async def connect(self, lock_path: str) -> AsyncIterator[Client]:
+        """Open a client. In half of the ways it has held a lock, so that its next acquisitions defer their watches."""
+        async with connect_tcp(self.zookeeper.hosts, session_timeout_ms=SESSION_MS) as client:
+            if self.way.late or self.way.backend == "trio":
+                async with Lock(client, lock_path):
+                    pass
+            yield client
+
     async def turn(self, stop_at: int, *, stays: bool = False) -> int:
         """Cancel at point ``stop_at`` and return the number of points. With ``stays``, count from the first
         cancellation.
@@ -125,7 +135,7 @@ class Turns:
 
         async def work() -> None:
             async with (
-                connect_tcp(self.zookeeper.hosts, session_timeout_ms=SESSION_MS) as client,
+                self.connect(f"/first{stop_at}") as client,
                 self.scene(client, f"/scene{stop_at}"),
             ):
                 await anyio.lowlevel.checkpoint()

@@ -42,6 +42,9 @@ class Scene:
     def heal(self, node):
         self._network.heal(node, self._server)
 
+    def disconnect(self, node):
+        self._network.break_links(node, self._server)
+
     def lose_reply(self, node, number):
         """Break the connection of ``node`` after the server has received the request ``number``, counted from now."""
         countdown = iter(range(number, -10_000, -1))

@@ -98,7 +98,7 @@ async def test_former_holder_can_read_but_cannot_write(write, autojump_clock):
 async def test_server_refuses_a_write_whose_client_has_not_seen_the_loss(write, autojump_clock):
     async with two_clients() as (holder, other, _):
         handle = await recipes.Lock(holder, "/lock").acquire()
-        holder.forget(handle.path, handle._watcher)
+        handle._stop_watching()
         await other.delete(handle.path)
         before = await read_state(other)
         with pytest.raises(SessionExpiredError, match="its znode is gone"):

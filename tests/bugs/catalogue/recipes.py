@@ -4,7 +4,7 @@ import trio
 
 from tests.bugs.checkers import FailingTest, Simulator
 from tests.bugs.planting import Bug, edit, prepend
-from tests.client import fault_scenarios
+from tests.client import fault_scenarios, pipelined_steps, request_counts
 from tests.client.ownership_model import Program, shorten_waits
 from trioquorum.client import blocking
 from trioquorum.client.recovery import Recovery
@@ -27,6 +27,11 @@ def scenario(name, **options):
             fault_scenarios.play(seed, fault_scenarios.SCENES[name])
 
     return FailingTest((AssertionError, trio.TooSlowError), play, **options)
+
+
+def step(name):
+    """Return a checker that plays the scenario of one pipelined step."""
+    return FailingTest((AssertionError,), request_counts.play, pipelined_steps.SCENARIOS[name])
 
 
 def long_turns_only(patch):
@@ -96,6 +101,71 @@ waiter_checks_only_its_first_predecessor = Bug(
     scenario("lock"),
 )
 
+pipelined_listing_grants_the_lock = Bug(
+    edit(
+        "client.recipes.waiters:WaitQueue._acquire", "create.siblings != [mine]", "mine not in (create.siblings or ())"
+    ),
+    step("pipelined_listing_shows_the_holder"),
+)
+
+pipelined_create_returns_a_wrong_token = Bug(
+    edit("client.recipes.retry:PipelinedCreate.send", "made.stat.czxid", "made.stat.ctime + 1"),
+    step("pipelined_create_gives_the_true_token"),
+)
+
+pipelined_claim_returns_the_token_of_its_entry = Bug(
+    edit("client.recipes.queue_claims:EntryClaim._send_claim", "results[-1].stat.czxid", "read.result.stat.czxid"),
+    step("pipelined_create_gives_the_true_token"),
+)
+
+request_overtakes_the_deferred_watch = Bug(
+    edit("client.session:Session._submit", "if self._deferred:", "if not requests:"),
+    step("deferred_watch_precedes_the_next_reply"),
+)
+
+deferred_watch_has_no_timer = Bug(
+    prepend("client.session:Session._send_deferred_later", "return"), step("deferred_watch_of_an_idle_holder_is_sent")
+)
+
+deferred_watch_ignores_a_missing_znode = Bug(
+    prepend("client.recipes.places:_HolderWatch._on_reply", "return"), step("deferred_watch_of_an_idle_holder_is_sent")
+)
+
+interrupted_watch_is_not_sent_again = Bug(
+    edit("client.recipes.places:_HolderWatch._on_reply", "self._session.go_on(self._read_again)", "pass"),
+    step("deferred_watch_survives_a_broken_connection"),
+)
+
+failed_release_has_no_fallback = Bug(
+    edit("client.lifecycle:Lifecycle.give_back_by_request", "if write.error is None and not", "if not"),
+    step("interrupted_release_is_completed"),
+)
+
+direct_release_ignores_threads = Bug(
+    prepend("client.recipes.worker_threads:is_unused", "return True"), step("release_waits_for_a_task_under_the_lock")
+)
+
+entry_is_read_before_its_claim = Bug(
+    edit("client.recipes.queue_claims:EntryClaim._send_claim", "(claim, read) if", "(read, claim) if"),
+    step("pipelined_read_counts_its_own_delivery"),
+)
+
+lone_consumer_ignores_the_order = Bug(
+    edit("client.recipes.queues:Queue._claim_alone", "min(names", "max(names"),
+    step("lone_consumer_keeps_the_order_and_respects_a_rival"),
+)
+
+direct_release_consumes_a_failed_job = Bug(
+    edit("client.recipes.queues:Queue._processing", " if delivery.is_finished else None", ""),
+    edit("client.recipes.places:held", " and is_unused(place)", ""),
+    step("failed_job_is_not_consumed"),
+)
+
+failed_consume_is_repeated = Bug(
+    edit("client.recipes.queue_claims:EntryClaim.try_consume", "self._consume is not None and", "False and"),
+    step("failed_consume_is_not_repeated"),
+)
+
 semaphore_has_no_lock_and_no_recount = Bug(  # Either safeguard alone keeps the limit.
     *waiter_checks_only_its_first_predecessor.edits,
     prepend("client.recipes.locks:Semaphore._is_within_limit", "return True"),
@@ -106,7 +176,7 @@ consumer_takes_an_entry_that_another_claimed = Bug(
     edit("client.recipes.queue_claims:EntryClaim._attempt", "return self._owned", "return True"),
     edit(
         "client.recipes.queues:Queue._try_claim",
-        "place_at(claim.session, claim.path)",
+        "place_at(claim.session, claim.path, czxid=claim.czxid)",
         "place_at(claim.session, await claim.session.create(f'{claim.path}-', ephemeral=True, sequence=True))",
     ),
     scenario("queue"),

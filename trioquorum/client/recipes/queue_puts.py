@@ -19,7 +19,14 @@ import anyio
 from trioquorum.client.client import Client
 from trioquorum.client.failures import Backoff
 from trioquorum.client.leases.record import is_fence_failure
-from trioquorum.client.recipes.retry import ensure, remove, remove_by_prefix, retry_call, wait_writable
+from trioquorum.client.recipes.retry import (
+    ensure,
+    remove,
+    remove_by_prefix,
+    retry_call,
+    wait_writable,
+    wait_writable_unless_ready,
+)
 from trioquorum.client.walk import call_for_each
 from trioquorum.errors import Code, RequestFailed, TransactionFailed
 
@@ -46,7 +53,7 @@ def new_entry_prefix(client: Client, priority: int) -> str:
 
 async def put_once(client: Client, path: str, values: list[bytes], priority: int) -> None:
     """Add ``values`` to the queue at ``path``. After a failure or a cancellation, remove those that were added."""
-    await wait_writable(client)
+    await wait_writable_unless_ready(client)
     prefix = new_entry_prefix(client, priority)
     receipt = _SpareReceipts.take(client, path)
 
