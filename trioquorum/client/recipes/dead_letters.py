@@ -34,6 +34,8 @@ from trioquorum.wire.records import Acl, Perm
 ERROR_CHARS_MAX: Final = 1000
 ERROR_CHARS_MIN: Final = 50
 """An error is shortened to less than this only in a request of its own, which has more space than the transaction."""
+LAST_ERROR_CHARS_MIN: Final = 12
+"""The shortest error in that request."""
 
 CONNECTIONS_MAX: Final = 2
 """The number of connections on which a request with a large entry is tried. One loss may be an ordinary failover."""
@@ -150,10 +152,10 @@ async def _move_largest(claim: EntryClaim, data: bytes, deliveries: int, error: 
         if path := await _RetryGuard(session, data).retry(copy, Code.NONODE):
             await retry_call(partial(session.delete, claim.entry_path), Code.NONODE)
     if path:
-        for letter in _encode_shorter(data, deliveries, error, 0):
-            with suppress(LocalProtocolError):
-                await _RetryGuard(session, data).retry(partial(session.set, path, letter), Code.NONODE, Code.NOAUTH)
-                break
+        with suppress(LocalProtocolError):  # The shortest header comes first, so that at most one is too large.
+            for header in reversed(list(_encode_shorter(b"", deliveries, error, LAST_ERROR_CHARS_MIN))):
+                add_header = partial(session.set, path, header + data)
+                await _RetryGuard(session, data).retry(add_header, Code.NONODE, Code.NOAUTH)
     await claim.release()
 
 
