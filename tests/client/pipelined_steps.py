@@ -4,7 +4,6 @@ from contextlib import suppress
 
 import trio
 
-from tests.client.request_counts import ONE_WAY_S
 from trioquorum.client import SessionExpiredError, TimedOut
 from trioquorum.client.recipes import Lock, Queue, current_lock, delivery_count
 from trioquorum.client.session import DEFERRAL_S
@@ -19,7 +18,7 @@ def scenario(function):
 
 
 async def use_once(client):
-    """Hold a lock, because a session's first acquisition awaits its watch."""
+    """Hold a lock, because the first acquisition on a connection awaits its watch."""
     async with Lock(client, "/lock"):
         pass
 
@@ -79,12 +78,14 @@ async def deferred_watch_of_an_idle_holder_is_sent(scene):
 @scenario
 async def deferred_watch_survives_a_broken_connection(scene):
     async with scene.client() as client, scene.client("other") as other:
-        await use_once(client)
         for is_sent in (False, True):
+            await use_once(client)
             with suppress(SessionExpiredError):
                 async with Lock(client, "/lock") as handle:
-                    await trio.sleep(is_sent * (DEFERRAL_S + ONE_WAY_S / 2))
+                    scene.cut("client")
+                    await trio.sleep(is_sent * 2 * DEFERRAL_S)
                     scene.disconnect("client")
+                    scene.heal("client")
                     await other.delete(handle.path)
                     await trio.sleep(0.5)  # Shorter than the time until the next heartbeat.
                     raise AssertionError("the block was not cancelled")
@@ -145,6 +146,7 @@ async def failed_job_is_not_consumed(scene):
         with suppress(ValueError):
             async with queue.taken():
                 raise ValueError
+        assert await queue.size() == 1
         with trio.CancelScope() as scope:
             async with queue.taken(timeout=0):
                 scope.cancel()

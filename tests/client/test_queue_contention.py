@@ -13,7 +13,8 @@ from trioquorum.testing.seeded import run
 from trioquorum.wire.records import Op
 from trioquorum_transports.memory import MemoryNetwork
 
-ENTRIES = 80
+ENTRIES = 140
+"""Enough that the rival, at three round trips for each, is still working after the slow client has reconnected."""
 FAST_S, SLOW_S = 0.001, 0.008
 
 
