@@ -40,6 +40,15 @@ async def pipelined_listing_shows_the_holder(scene):
 
 
 @scenario
+async def pipelined_listing_does_not_count_the_callers_lost_lock(scene):
+    async with scene.client() as client:
+        lock = Lock(client, "/lock")
+        for _ in range(5):  # The order of the release and the create is random.
+            assert await lock.acquire(blocking=False)
+            client.shared_session.lease.lose_holds("it has lapsed")
+
+
+@scenario
 async def pipelined_create_gives_the_true_token(scene):
     async with scene.client() as client, scene.client("other") as other:
         queue = await make_lone_consumer(client, [b"job"])

@@ -108,6 +108,11 @@ pipelined_listing_grants_the_lock = Bug(
     step("pipelined_listing_shows_the_holder"),
 )
 
+pipelined_listing_counts_the_callers_lost_lock = Bug(
+    edit("client.recipes.waiters:_take_siblings", "name != mine and", "False and"),
+    step("pipelined_listing_does_not_count_the_callers_lost_lock"),
+)
+
 pipelined_create_returns_a_wrong_token = Bug(
     edit("client.recipes.retry:PipelinedCreate.send", "made.stat.czxid", "made.stat.ctime + 1"),
     step("pipelined_create_gives_the_true_token"),
