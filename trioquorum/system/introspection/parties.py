@@ -37,7 +37,7 @@ class Party:
             return False
         if self._task is not None:
             return (task := self._task()) is not None and task is _current_task()
-        return self._is_own_context() and self._job is _current_pool_job()
+        return self._is_own_context() and self._is_own_job()
 
     def is_in_current_thread(self) -> bool:
         """Return whether the running code is in this party's thread, whatever its context."""
@@ -45,7 +45,15 @@ class Party:
 
     def is_earlier_job(self) -> bool:
         """Return whether the running code is another pool job in this party's context, which pool threads reuse."""
-        return self._job is not None and self._job is not _current_pool_job() and self._is_own_context()
+        return self._job is not None and not self._is_own_job() and self._is_own_context()
+
+    def _is_own_job(self) -> bool:
+        if self._job is None:
+            return _current_pool_job() is None
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame is not self._job:  # Much cheaper than a search for the job.
+            frame = frame.f_back
+        return frame is not None
 
     def _is_own_context(self) -> bool:
         assert self._token is not None
