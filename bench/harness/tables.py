@@ -208,14 +208,8 @@ TABLES: Final = {
         "calls per second",
         {
             f"{label}, {tasks:,} at a time": ("clients", f"{call}-{tasks}", "calls/s")
-            for tasks in (1, 50, 1000)
+            for tasks in (1, 1000)
             for call, label in (("get", "reads"), ("set", "writes"))
-        }
-        | {
-            "an uncontended lock, acquired and released": ("clients", "lock-1", "calls/s"),
-            "handovers of a lock among 8 sessions": ("clients", "lock-8", "calls/s"),
-            "a queue's put and take": ("clients", "job-1", "calls/s"),
-            "runs of a script that connects and reads": ("clients", "start-1", "calls/s"),
         },
         ("trioquorum, Trio", "trioquorum, asyncio", "trioquorum, threads", "kazoo", "aiozk"),
     ),
