@@ -37,11 +37,27 @@ def test_calls_that_wait_for_a_busy_loop_share_one_wake_up(loop, monkeypatch):
     run_sync_soon = trio.lowlevel.TrioToken.run_sync_soon
     loop.call_soon(block)
     assert is_blocked.wait(WITHIN_S)
-    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as pool:
+    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         patch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", count_wake_up)
-        list(pool.map(loop.call_soon, [lambda number=number: done.append(number) for number in range(50)]))
+        calls = [lambda number=number: done.append(number) for number in range(50)]
+        first.submit(loop.call_soon, calls[0]).result()
+        list(second.map(loop.call_soon, calls[1:]))
     may_continue.set()
     assert (loop.call(done.copy), len(wake_ups)) == (list(range(50)), 1)
+
+
+def test_finalizer_does_not_rely_on_the_wake_up_that_it_has_interrupted(loop):
+    def interrupt_wake_up(token, function):
+        patch.undo()
+        loop.call_soon(has_run.set)
+        assert has_run.wait(WITHIN_S)
+        token.run_sync_soon(function)
+
+    has_run = threading.Event()
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        patch.setattr(trio.lowlevel.TrioToken, "run_sync_soon", interrupt_wake_up)
+        pool.submit(loop.call_soon, lambda: None).result()
+    assert has_run.is_set()
 
 
 def test_every_accepted_call_runs_although_the_loop_stops(loop):
