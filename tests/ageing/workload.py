@@ -131,6 +131,17 @@ async def use_partition(clients, path):
     await on_both(clients, own_an_item)
 
 
+async def use_schedule(clients, path):
+    async def run_once(client):
+        async def work(_run):
+            schedule.stop()
+
+        schedule = recipes.Schedule(client, path, 1)
+        await schedule.run(work)
+
+    await on_both(clients, run_once)
+
+
 def caching(kind):
     """Return the use of a cache. It follows a znode with an ACL that no other znode has."""
 
@@ -158,13 +169,14 @@ USES = {
     "TimedLease": use_timed_lease,
     "Members": use_members,
     "Partition": use_partition,
+    "Schedule": use_schedule,
     "TreeCache": caching(recipes.TreeCache),
     "ChildrenCache": caching(recipes.ChildrenCache),
     "NodeCache": caching(recipes.NodeCache),
 }
 
 USER_DATA = (
-    *("Barrier", "DoubleBarrier", "Members", "Partition", "Queue", "Counter"),
+    *("Barrier", "DoubleBarrier", "Members", "Partition", "Queue", "Counter", "Schedule"),
     *("TreeCache", "ChildrenCache", "NodeCache"),
 )
 """The recipes whose path is the program's to delete."""

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
+from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, PERIODIC, QUEUES, SHARED, run_on, use
 from tests.kit.launcher import wait_until
 from trioquorum.client import OPEN_ACL, Acl, NoAuthError, Perm, RequestFailed, blocking, connect_tcp, transaction
 from trioquorum.errors import ConfigError
@@ -55,7 +55,7 @@ def assert_protected(server, anonymous, top):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("recipe", [each for each in (*EXCLUSIVE, *SHARED) if each not in CACHES])
+@pytest.mark.parametrize("recipe", [each for each in (*EXCLUSIVE, *SHARED, *PERIODIC) if each not in CACHES])
 def test_a_client_without_the_login_cannot_touch_a_recipe(recipe, backend, server, client, path, sent_acls):
     async def main(api):
         if recipe in QUEUES:

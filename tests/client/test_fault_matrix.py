@@ -23,7 +23,7 @@ import pytest
 
 from tests.ageing.workload import find_recipe_names
 from tests.client import cells
-from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, QUEUES, SHARED, run_on, use
+from tests.client.cells import BACKENDS, CACHES, EXCLUSIVE, PERIODIC, QUEUES, SHARED, run_on, use
 from tests.kit.launcher import wait_until
 from tests.kit.samples import sample
 from trioquorum.client import Acl, Code, Perm, RequestFailed, blocking
@@ -59,7 +59,7 @@ class Scenario:
         hosts = self.zookeeper.address(self.follower)
         self.subjects = [self.start("subject", backend, hosts, session_ms) for backend in BACKENDS]
         self.wait("subject", "in", EXCLUSIVE)
-        self.wait("subject", "ready", SHARED)
+        self.wait("subject", "ready", (*SHARED, *PERIODIC))
         self.rival = self.start("rival", "trio", ",".join(map(self.zookeeper.address, self.others)), LONG_MS)
         self.wait("rival", "ready", ["timed_lease"])
 
@@ -100,7 +100,7 @@ class Scenario:
         for path in paths(QUEUES):
             blocking.Queue(self.operator, path).put(b"second")
         self.wait("rival", "end", EXCLUSIVE)
-        self.wait("subject", "end", (*EXCLUSIVE, *SHARED))
+        self.wait("subject", "end", (*EXCLUSIVE, *SHARED, *PERIODIC))
 
 
 # Faults. Each returns what the holders must have experienced: "kept", "lost" or "closed".
@@ -242,6 +242,10 @@ def judge_shared(scenario, outcome, path):
         assert events[1]["at"] > scenario.released_at
     elif name == "members":
         assert seen["present"]
+    elif name == "schedule":
+        runs = [each for each in events if each["event"] == "ran"]
+        assert all(before["due"] < after["due"] for before, after in pairwise(runs)), "a due time was repeated"
+        assert runs[-1]["at"] > scenario.released_at
 
 
 @pytest.mark.completeness
@@ -260,7 +264,7 @@ def test_every_recipe_on_every_backend(fault, tmp_path):
         outcome = fault(scenario)
         scenario.release(closed=outcome == "closed")
         scenario.operator.retry(scenario.operator.sync)
-        for path in paths((*EXCLUSIVE, *SHARED)):
+        for path in paths((*EXCLUSIVE, *SHARED, *PERIODIC)):
             exclusive = path.rpartition("/")[2] in EXCLUSIVE
             try:
                 (partial(judge_holders, scenario, fault) if exclusive else partial(judge_shared, scenario))(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from trioquorum.client.blocking import Client, Lock
+from trioquorum.client.blocking import Client, Lock, Schedule
 from trioquorum.server.process.build import BUILD
 from trioquorum.system.platforms import files, sockets
 from trioquorum.testing import ServerFailed, ZooKeeper
@@ -50,6 +50,21 @@ def test_partitioned_leader_is_replaced(zookeeper_ensemble):
 def test_blocking_client_takes_a_lock(zookeeper):
     with Client(zookeeper.hosts) as client, Lock(client, "/locks/report").held(timeout=30):
         assert len(client.get_children("/locks/report")) == 1
+
+
+def test_schedule_knows_time_zones(zookeeper):
+    """Windows has no database of time zones, so this needs the package tzdata."""
+
+    def work(run):
+        times.append(run.due.isoformat())
+        schedule.stop()
+
+    state = '"when": "0 3 * * *", "zone": "Asia/Tokyo", "previous": "2020-01-01T00:00:00Z"'
+    zookeeper.load({"/job/schedule": f'{{"format": 1, {state}, "next_due": "2020-01-02T00:00:00Z"}}'})
+    with Client(zookeeper.hosts) as client:
+        schedule, times = Schedule(client, "/job", "0 3 * * *", zone="Asia/Tokyo"), []
+        schedule.run(work)
+    assert [each[10:] for each in times] == ["T03:00:00+09:00"]
 
 
 @pytest.mark.parametrize("library", ["asyncio", "trio"])
