@@ -30,7 +30,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     # The sharing workload cuts holders off. They drop the connection on which their heartbeat stalls.
     left = {(call.client, call.ended_at) for call in unknown if call.body == RENEWAL and name == "sharing"}
     lost = any((call.client, call.ended_at) not in left for call in unknown)
-    break_their_connections = (Resuming.name, "pipelining", "fencing", "jobs", "shards")
+    break_their_connections = (Resuming.name, "pipelining", "fencing", "jobs", "shards", "schedules")
     assert lost == (name in break_their_connections)
 
 

@@ -8,6 +8,7 @@ from tests.client import fault_scenarios, pipelined_steps, request_counts
 from tests.client.ownership_model import Program, shorten_waits
 from trioquorum.client import blocking
 from trioquorum.client.recovery import Recovery
+from trioquorum.simulator.workloads.schedules import ALL_RECORDED, AT_MOST_ATTEMPTS
 from trioquorum.testing import ZooKeeper
 
 OVERLAP = "a holder stops before the next one begins"
@@ -214,6 +215,29 @@ consumer_does_not_pause_after_a_failure = Bug(
 new_list_rebalances_all_items = Bug(
     prepend("client.recipes.assignment:rebalance", "movable = None"),
     Simulator("a new list interrupts no item that stays", workloads=("shards",), seeds=12, safety_s=10.0),
+)
+
+successor_skips_the_interrupted_run_silently = Bug(
+    edit(
+        "client.recipes.schedule_steps:_resume",
+        "record_result(status, replace(run, ended=clocks.now, error=INTERRUPTED), policy)",
+        "replace(status, current=None, next_due=_stored_timetable(status, policy).after(run.due))",
+    ),
+    Simulator(ALL_RECORDED, workloads=("schedules",), seeds=4, safety_s=20.0),
+)
+
+skipped_due_times_are_not_counted = Bug(
+    edit("client.recipes.schedule_steps:choose_step", "skipped=status.skipped + count", "skipped=status.skipped"),
+    Simulator(ALL_RECORDED, workloads=("schedules",), seeds=4, safety_s=20.0),
+)
+
+successor_repeats_the_interrupted_run = Bug(
+    edit(
+        "client.recipes.schedule_steps:_resume",
+        "record_result(status, replace(run, ended=clocks.now, error=INTERRUPTED), policy)",
+        "replace(status, current=None)",
+    ),
+    Simulator(AT_MOST_ATTEMPTS, workloads=("schedules",), seeds=6, safety_s=20.0),
 )
 
 counter_adds_again_after_a_lost_reply = Bug(

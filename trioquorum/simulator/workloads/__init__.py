@@ -16,6 +16,7 @@ from trioquorum.simulator.workloads.recipes import Ephemerals, Lock, Recipes, Wa
 from trioquorum.simulator.workloads.reconfig import Reconfig
 from trioquorum.simulator.workloads.register import Bank, LargeMulti, Readers, Register
 from trioquorum.simulator.workloads.resuming import Resuming
+from trioquorum.simulator.workloads.schedules import Schedules
 from trioquorum.simulator.workloads.shards import Shards
 from trioquorum.simulator.workloads.sharing import Sharing
 
@@ -40,6 +41,7 @@ _EXTRA_WORKLOADS: Final = (
     Fencing,
     Jobs,
     Shards,
+    Schedules,
 )
 
 ALL_WORKLOADS: Final[Mapping[str, type[Workload]]] = MappingProxyType(
@@ -67,6 +69,7 @@ __all__ = [
     "Reconfig",
     "Register",
     "Resuming",
+    "Schedules",
     "Secrets",
     "Shards",
     "Sharing",
