@@ -9,7 +9,7 @@ import pytest
 from tests.kit.launcher import wait_until
 from tests.tools.lock.kit import PATH
 from tests.tools.lock.shell import CTRL_C, CTRL_Z, open_terminal
-from trioquorum.client.blocking import Lock
+from trioquorum.client.blocking import Lock, TimedLease
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -21,6 +21,14 @@ TERMINAL_USES = {"SIGTTIN": "read key </dev/tty", "SIGTTOU": "stty echo </dev/tt
 def terminal(wrappers, tmp_path):
     with open_terminal(wrappers, tmp_path) as terminal:
         yield terminal
+
+
+def test_skipped_command_is_explained(terminal, wrappers):
+    assert TimedLease(wrappers.client, f"{PATH}/once-per").take("host-a", 600)
+    terminal.type(f"{shlex.join(wrappers.command_line('--once-per', 600, '--', 'false'))}\n")
+    terminal.expect("trioquorum: skipped the command, because it was already started in the period that ends at 20")
+    terminal.expect(f" UTC; to end that period now, delete the znode {PATH}/once-per/lease_holder\r")
+    terminal.expect_exit_code(0)
 
 
 def test_waiter_names_the_holder_once_and_the_command_reads_input_and_a_password(terminal, wrappers):

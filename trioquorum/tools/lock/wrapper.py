@@ -20,12 +20,14 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from functools import partial
 from typing import Final, NamedTuple
 
+import msgspec
 import trio
 
 from trioquorum.bulk.inheritance import inherit_lock_acl
 from trioquorum.client import Client, State
 from trioquorum.client.recipes import Lock, LockHandle, TimedLease
 from trioquorum.client.recipes.handles import get_hold
+from trioquorum.client.recipes.leases import LeaseRecord
 from trioquorum.client.recipes.retry import AcquireTimeout, retry_across_sessions, retry_call, watch_for_change
 from trioquorum.errors import Code, RequestFailed, TimedOut
 from trioquorum.server.process.lifecycle import notice
@@ -78,9 +80,6 @@ class Outcome(NamedTuple):
     """True if SIGINT from the terminal or to the wrapper ended the command or the wait."""
 
 
-_ALREADY_STARTED: Final = Outcome(0)
-
-
 async def run_job(
     job: Job, connection: AbstractAsyncContextManager[Client], identities: Sequence[tuple[str, bytes]]
 ) -> Outcome:
@@ -109,6 +108,7 @@ class Wrapper:
         self._command = command
         self._identifier = f"{socket.gethostname()} pid {os.getpid()}"
         self._period_path = f"{job.path}/{PERIOD_ZNODE}"
+        self._period_record = f"{self._period_path}/lease_holder"
         self._trio_token = trio.lowlevel.current_trio_token()
         self._scope = trio.CancelScope()
         self._early_outcome: Outcome | None = None  # why the command is not started
@@ -175,7 +175,7 @@ class Wrapper:
         job, began = self._job, trio.current_time()
         await self._inherit_acl(client)
         if job.period_s is not None and await self._is_period_taken(client, job.timeout_s or None):
-            self._stop_waiting(_ALREADY_STARTED)
+            self._stop_waiting(await self._describe_skip(client))
             return
         timeout_s = None if job.timeout_s is None else max(0.0, began + job.timeout_s - trio.current_time())
         lock = Lock(client, job.path, self._identifier, timeout=timeout_s)
@@ -213,7 +213,8 @@ class Wrapper:
                     if is_due:
                         await self._run_command(client, handle)
                     else:
-                        self._early_outcome = self._early_outcome or _ALREADY_STARTED
+                        skip = await self._describe_skip(client)
+                        self._early_outcome = self._early_outcome or skip
         except RequestFailed as error:
             if handle is None or error.code is not Code.SESSIONEXPIRED:
                 raise
@@ -233,7 +234,7 @@ class Wrapper:
         """Run the tasks that accompany the wait for the lock, until ``scope`` is cancelled."""
         with scope:
             async with trio.open_nursery() as nursery:
-                if sys.stderr is not None and sys.stderr.isatty():
+                if _reports_to_terminal():
                     nursery.start_soon(self._announce_holder, lock)
                 if self._job.period_s is not None:
                     nursery.start_soon(self._watch_period, client)
@@ -251,15 +252,26 @@ class Wrapper:
     async def _is_period_taken(self, client: Client, timeout_s: float | None = None) -> bool:
         return await TimedLease(client, self._period_path).holder(timeout=timeout_s) is not None
 
+    async def _describe_skip(self, client: Client) -> Outcome:
+        """Return the outcome for a period that is taken. It has a reason only on a terminal, because cron mails it."""
+        if not _reports_to_terminal():
+            return Outcome(0)
+        period = "the current period"
+        with trio.move_on_after(PERIOD_TIMEOUT_S), suppress(RequestFailed, msgspec.DecodeError):
+            lease = msgspec.json.decode((await client.get(self._period_record))[0] or b"", type=LeaseRecord)
+            period = f"the period that ends at {lease.end.replace('T', ' ')} UTC"
+        advice = f"to end that period now, delete the znode {self._period_record}"
+        return Outcome(0, f"skipped the command, because it was already started in {period}; {advice}")
+
     async def _watch_period(self, client: Client) -> None:
         """End the wait once another wrapper takes the period. After a failure, the check under the lock decides."""
-        record = f"{self._period_path}/lease_holder"
+        record = self._period_record
         with suppress(RequestFailed, TimedOut, ValueError):
             while True:
                 with watch_for_change(client, record) as change:
                     exists = await retry_call(partial(client.exists, record, change.seen))
                     if exists and await self._is_period_taken(client):
-                        self._stop_waiting(_ALREADY_STARTED)
+                        self._stop_waiting(await self._describe_skip(client))
                         return
                     await change.wait()
 
@@ -299,6 +311,10 @@ class Wrapper:
         if not command.is_finished and not self._loss:
             reason = "the watchdog process failed"
         return Outcome(LOST, f"{path} was lost, and the command was ended: {reason}")
+
+
+def _reports_to_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 def _describe_refusal(client: Client) -> str:
