@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from tests.kit.launcher import four_letter, free_ports, mode, wait_until
 from tests.kit.processes import Ensemble
 from tests.kit.samples import sample
+from tests.kit.schedule_states import IDLE_SCHEDULE
 from trioquorum.cli import app
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long]
@@ -38,6 +39,7 @@ OTHERS = {
     "deploy": ["{folder}/config", "/d"],
     "locks": [],
     "queue": ["/jobs"],
+    "schedules": ["/jobs"],
     "quota": ["/b", "--count", "5"],
     "delete": ["/a"],
     "members": [],
@@ -93,6 +95,7 @@ def test_missing_member_is_named(fault, tmp_path):
         (tmp_path / "config").mkdir()
         (tmp_path / "config/flag").write_text("on")
         assert run("create", "/jobs/entries", "--parents", *target).exit_code == 0
+        assert run("create", "/jobs/schedule", IDLE_SCHEDULE, *target).exit_code == 0
         for name, words in OTHERS.items():
             result = run(name, *(word.format(**known) for word in words), *target)
             assert result.exit_code == 0, (name, result.output)

@@ -16,6 +16,7 @@ from tests.cli.hosts_file import create_resolver
 from tests.kit.certificates import Authority
 from tests.kit.launcher import Server, ServerGroup, checkout_variables, free_ports, peer_table, wait_until
 from tests.kit.samples import sample
+from tests.kit.schedule_states import IDLE_SCHEDULE
 from trioquorum.cli import app
 from trioquorum.client import blocking
 from trioquorum.tools.monitor import status as monitor
@@ -54,6 +55,7 @@ CALLS = {
     "prompt": ([], "value"),
     "queue": (["/jobs"], "0 waiting"),
     "quota": (["/node"], ""),
+    "schedules": (["/jobs"], "every 60 s"),
     "sessions": ([], ""),
     "set": (["/node", "value"], ""),
     "stat": (["/node"], "zxid"),
@@ -144,6 +146,7 @@ def start_ensemble(tmp_path_factory):
         ensemble.wait_serving()
         with blocking.Client(f"{IPS[ensemble.leader()]}:{ensemble.port}", connect_timeout_ms=60_000) as client:
             client.create("/node", b"value")
+            client.create("/jobs/schedule", IDLE_SCHEDULE.encode(), parents=True)
         return ensemble
 
     with ExitStack() as stack:

@@ -1,5 +1,6 @@
-"""The commands ``locks`` and ``queue``, against trioquorum and Apache ZooKeeper."""
+"""The commands ``locks``, ``queue`` and ``schedules``, against trioquorum and Apache ZooKeeper."""
 
+import datetime as dt
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -12,10 +13,21 @@ from typer.testing import CliRunner
 
 from tests.client.servers import KINDS, place as place
 from tests.kit.launcher import WITHIN_S, wait_until
+from tests.kit.schedule_states import IDLE_SCHEDULE
 from trioquorum import cli
 from trioquorum.cli.queues import LISTED_MAX
 from trioquorum.client import Acl, Perm, blocking, core
-from trioquorum.client.blocking import Client, Election, Lock, Partition, Queue, ReadWriteLock, Semaphore
+from trioquorum.client.blocking import (
+    Client,
+    Election,
+    Lock,
+    Partition,
+    Queue,
+    ReadWriteLock,
+    Schedule,
+    Semaphore,
+    TimedLease,
+)
 from trioquorum.system.printable import UNSAFE
 from trioquorum.testing import ZooKeeper
 
@@ -75,6 +87,9 @@ class Site:
             it["path"]: (it["kind"], *([each["name"] for each in it[role]] for role in ("holders", "waiters")))
             for it in self.read("locks", *words, code=code)
         }
+
+    def store_schedule(self, path, **changes):
+        self.client.create(f"{path}/schedule", json.dumps(json.loads(IDLE_SCHEDULE) | changes).encode(), parents=True)
 
     def bury(self, *jobs, error="broken"):
         queue = Queue(self.client, "/jobs", max_deliveries=1)
@@ -161,6 +176,72 @@ def test_foreign_and_persistent_znodes_that_block_a_lock_are_its_holders(site):
 
 
 @on_one_server
+def test_timed_leases_are_shown_until_they_expire(site):
+    assert TimedLease(site.client, "/cron/ours").take("a", 3600)
+    assert site.connect_kazoo().NonBlockingLease(
+        "/cron/kazoo", dt.timedelta(hours=1), "b", lambda: dt.datetime.now(dt.UTC)
+    )
+    expired = b'{"version": 1, "holder": "c", "end": "2020-01-01T00:00:00"}'
+    for name, data in (("expired", expired), ("invalid", expired.replace(b"2020", b"soon"))):
+        site.client.create(f"/cron/{name}/lease_holder", data, parents=True)
+    holders = {"invalid": None, "kazoo": "b", "ours": "a"}
+    assert site.summarize() == {f"/cron/{name}": ("timed lease", [holder], []) for name, holder in holders.items()}
+    (holder,) = site.read("locks", "/cron/ours")[0]["holders"]
+    assert 3540_000 < holder["until_ms"] - holder["since_ms"] <= 3601_000
+    assert re.search(r"holder  a .* UTC until 20.* UTC  /cron/ours/lease_holder\n", site.run("locks").stdout)
+
+
+@on_one_server
+def test_lock_without_an_identifier_has_none_for_kazoo(site):
+    """kazoo returns a lock's data as its identifier, and so does Curator's ``LeaderSelector``."""
+    with Lock(site.client, "/lock"):
+        assert site.connect_kazoo().Lock("/lock").contenders() == [""]
+
+
+@on_one_server
+def test_schedules_shows_a_running_job_and_writes_nothing(site):
+    def work(run):
+        schedule.stop()
+        before = [site.client.exists(path) for path in ("/jobs/a", "/jobs/a/schedule")]
+        seen.extend((run, *site.read("schedules", "/jobs/a"), site.run("schedules").stdout))
+        assert [site.client.exists(path) for path in ("/jobs/a", "/jobs/a/schedule")] == before
+
+    site.store_schedule("/jobs/a", when=86_400, next_due="2020-01-02T00:00:00Z")
+    schedule, seen = Schedule(site.client, "/jobs/a", 86_400, identifier=HOSTILE), []
+    schedule.run(work)
+    run, report, text = seen
+    assert (report["path"], report["leader"], report["candidates"], report["problems"]) == ("/jobs/a", HOSTILE, 1, {})
+    assert (dt.datetime.fromisoformat(report["current"]["due"]), report["failed"]) == (run.due, 0)
+    row = rf"/jobs/a +ok +every 86400 s +a.* +{re.escape(str(run.due))} running +- +20.* +0 +{report['skipped']}\n"
+    assert re.fullmatch(rf"path +health .*\n{row}", text)
+    assert f"{run.due} completed" in site.run("schedules").stdout
+
+
+@on_one_server
+def test_schedules_names_each_problem(site):
+    assert "no schedule was found" in site.run("schedules", code=5).stderr
+    run = {"due": "2020-01-02T00:00:00Z", "previous": "2020-01-01T00:00:00Z", "runner": HOSTILE}
+    site.store_schedule("/ahead", previous="2998-01-01T00:00:00Z")
+    site.store_schedule("/failed", last=run | {"ended": run["due"], "error": HOSTILE})
+    site.store_schedule("/interrupted", current=run, leader_znode="gone")
+    site.store_schedule("/later", format=2)
+    site.store_schedule("/my job", next_due=run["due"])
+    site.store_schedule("/schedule/schedule")  # Its parents have that name too, but they are directories.
+    site.client.create("/empty/schedule", parents=True)
+    expected = {"/ahead": ["ahead"], "/empty": ["unreadable"], "/failed": ["failed"], "/interrupted": ["failed"]}
+    expected |= {"/later": ["unreadable"], "/my job": ["overdue"], "/schedule/schedule": []}
+    reports = site.read("schedules", code=3)
+    assert {it["path"]: list(it["problems"]) for it in reports} == expected
+    assert len({tuple(it) for it in reports}) == 1, "every line has the same keys"
+    text = site.run("schedules", code=3).stdout
+    assert re.search(r"\n/my job: overdue: .* down or blocked; .* `trioquorum delete -r '/my job'`\n", text)
+    for path, problems in expected.items():
+        site.run("schedules", path, code=3 if problems else 0)
+    site.client.set_acl("/schedule/schedule/schedule", PRIVATE)
+    assert site.read("schedules", "/schedule", code=3)[0]["problems"].keys() == {"unreadable"}
+
+
+@on_one_server
 @pytest.mark.parametrize("option", ["--discard", "--put-back"])
 def test_child_named_dead_does_not_make_a_queue(site, option):
     site.client.ensure("/hosts/dead/db1")
@@ -177,7 +258,7 @@ def test_unreadable_znodes_are_reported(site):
     site.client.create("/lock/x__lock__", acl=PRIVATE, ephemeral=True, sequence=True)
     assert site.summarize(code=3) == {"/lock": ("lock", [None], [])}
     assert "not allowed to read 2 znodes" in site.run("locks", code=3).stderr
-    for command in ("locks", "queue"):
+    for command in ("locks", "queue", "schedules"):
         assert "not allowed" in site.run(command, "/private", code=6).stderr
         assert "no znode /missing" in site.run(command, "/missing", code=5).stderr
         assert "invalid path" in site.run(command, "lock", code=1).stderr
@@ -267,6 +348,8 @@ def test_large_reports_need_few_requests(site, monkeypatch):
     batch = site.client.transaction().create("/locks")
     for number in range(1000):
         batch.create(f"/locks/{number}").create(f"/locks/{number}/x__lock__", ephemeral=True, sequence=True)
+    for number in range(500):
+        batch.create(f"/{number}").create(f"/{number}/schedule", IDLE_SCHEDULE.encode())
     batch.commit()
     Queue(site.client, "/jobs").put_all([b"job"] * 2000)
     requests, submit = [], core.Core.submit
@@ -274,3 +357,6 @@ def test_large_reports_need_few_requests(site, monkeypatch):
     assert len(site.read("locks")) == 1000
     assert site.read("queue", "/jobs")[0]["waiting"]["count"] == 2000
     assert 0 < len(requests) < 100
+    requests.clear()
+    assert len(site.read("schedules")) == 500
+    assert 0 < len(requests) < 50

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 import trioquorum
 from tests.kit.launcher import MODULE, Server, free_ports, wait_until
+from tests.kit.schedule_states import IDLE_SCHEDULE
 from trioquorum.cli.commands import SECTIONS, app
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
@@ -29,6 +30,7 @@ WORKS = {
     "quota {login}": "no quota",
     "locks /held {login}": "the holder",
     "queue /jobs {login}": "1 waiting",
+    "schedules /periodic {login}": "every 60 s",
     "export /kept {login}": "value",
     "import {top}/export.json --to /imported {login}": "",
     "deploy {top}/files /deployed {login}": "",
@@ -70,6 +72,7 @@ def places(tmp_path_factory):
             client.create(path, b"value")
         client.create("/held/x__lock__", b"the holder", ephemeral=True, sequence=True, parents=True)
         client.create("/jobs/entries/entry-100-", b"job", sequence=True, parents=True)
+        client.create("/periodic/schedule", IDLE_SCHEDULE.encode(), parents=True)
         login = f"-E {me} --auth-file {top}/login"
         assert run(f"export /kept {top}/export.json {login}").exit_code == 0
         yield {"top": top, "data": top / "data", "at": f"-E {me}", "login": login, "loopback": instance.hosts}

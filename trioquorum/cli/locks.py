@@ -17,6 +17,7 @@ from trioquorum.cli.recipe_reports import (
 from trioquorum.cli.shared import print_text
 from trioquorum.cli.znode_options import ZnodePath
 from trioquorum.server.past.moments import format_time
+from trioquorum.system.clocks import wall_clock_ms
 from trioquorum.system.printable import json_line, printable
 from trioquorum.tools.monitor.locks import LockReport, find_locks
 
@@ -28,18 +29,20 @@ def locks(
     path: ZnodePath = "/",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON, one recipe per line.")] = False,
 ) -> None:
-    """Show who holds each lock, election, semaphore and partition item below a path, and who waits.
+    """Show who holds each lock, election, semaphore, partition item and timed lease below a path, and who waits.
 
     Each line has a client's name and address, the time at which it asked, and its znode. The recipes of kazoo and
     Curator are included. Most elections are stored as locks, and shown as such. Addresses are found as by `trioquorum
     sessions`. Exits with 3 if a znode could not be read.
+
+    A timed lease, such as the period of `lock --once-per`, is shown until it expires by this machine's clock.
     """
-    reports, unreadable = run_in_session(options, path, partial(find_locks, top=path))
+    reports, unreadable = run_in_session(options, path, partial(find_locks, top=path, now_ms=wall_clock_ms()))
     add_addresses(options, (each for report in reports for each in (*report.holders, *report.waiters)))
     if reports:
         typer.echo("\n".join(map(json_line, reports) if as_json else _format_reports(reports)))
     elif not as_json and not unreadable:
-        print_text(f"no lock, election, semaphore or partition is in use at or below {path}")
+        print_text(f"no lock, election, semaphore, partition or timed lease is in use at or below {path}")
     exit_if_unreadable(unreadable)
 
 
@@ -57,4 +60,5 @@ def _list_rows(report: LockReport) -> Iterator[tuple[str, ...]]:
         for each in participants:
             name = "(unreadable)" if each.name is None else each.name or "-"
             name = name if len(name) <= NAME_CHARS_MAX else f"{name[:NAME_CHARS_MAX]}…"
-            yield role, name, describe_client(each), f"since {format_time(each.since_ms)}", each.znode
+            until = "" if each.until_ms is None else f" until {format_time(each.until_ms)}"
+            yield role, name, describe_client(each), f"since {format_time(each.since_ms)}{until}", each.znode

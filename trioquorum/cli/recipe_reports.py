@@ -1,4 +1,4 @@
-"""The parts that the commands ``locks`` and ``queue`` share: clients' addresses, columns, and unreadable znodes."""
+"""The shared parts of ``locks``, ``queue`` and ``schedules``: clients' addresses, columns, and unreadable znodes."""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar

@@ -90,6 +90,7 @@ EXAMPLES: Final = {
     "lock": "lock /job -- ls -l",
     "locks": "locks /app",
     "queue": "queue /jobs --put-back all",
+    "schedules": "schedules /jobs",
     "follow": "follow /app",
     "acl": "acl /app world:anyone:r",
     "digest": "digest ann",

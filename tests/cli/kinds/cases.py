@@ -12,6 +12,7 @@ from pathlib import Path
 from signal import SIGINT
 
 from tests.kit.launcher import REPOSITORY, WITHIN_S, wait_until
+from tests.kit.schedule_states import IDLE_SCHEDULE
 
 CASES = {}
 """The case of each command and probe, in the order in which they run."""
@@ -241,6 +242,12 @@ def run_queue(site):
     site.expect("queue", "/jobs", "--put-back", "all")
     _, job = parse_lines(site.expect("queue", "/jobs", "--json"))
     assert (job["state"], job["data"]) == ("waiting", "kept")
+
+
+@case("schedules")
+def run_schedules(site):
+    site.expect("create", "/periodic/report/schedule", IDLE_SCHEDULE, "--parents")
+    site.expect("schedules", "/periodic", says="every 60 s")
 
 
 @case("history")

@@ -1,4 +1,4 @@
-"""Finds the locks, elections, semaphores and partitions in a subtree, by the names of their znodes.
+"""Finds the locks, elections, semaphores, partitions and timed leases in a subtree, by the names of their znodes.
 
 | znodes                                   | recipe                                                               |
 |------------------------------------------|----------------------------------------------------------------------|
@@ -7,11 +7,13 @@
 | ``PATH/LEASE``, ``PATH-__lock__/…``      | the holders and waiters of a semaphore, in kazoo's convention        |
 | ``PATH/leases/LEASE``, ``PATH/locks/…``  | the same in Curator's convention                                     |
 | ``PATH/party/…``, ``PATH/locks/ITEM/…``  | the members of a partition, and the lock of each item                |
+| ``PATH/lease_holder``                    | a timed lease, which includes the period of ``lock --once-per``      |
 
 The order of the contenders is that of the recipes' own ``WaitQueue``. The subtree is read in many requests, so a lock
 that changes hands meanwhile may be shown with either holder.
 """
 
+import datetime as dt
 import re
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
@@ -20,6 +22,7 @@ from typing import Final, Literal
 import msgspec
 
 from trioquorum.client import Client
+from trioquorum.client.recipes.leases import TIME_FORMAT, LeaseRecord
 from trioquorum.client.recipes.partitions import decode_items
 from trioquorum.client.recipes.waiters import (
     CURATOR_LEASES,
@@ -36,14 +39,17 @@ from trioquorum.tools.monitor.batched_reads import BatchedReader, Znode
 from trioquorum.tree.paths import SYSTEM, parent_of
 from trioquorum.wire.zxid import hexadecimal
 
-Kind = Literal["lock", "read-write lock", "election", "semaphore", "partition", "item"]
+Kind = Literal["lock", "read-write lock", "election", "semaphore", "partition", "item", "timed lease"]
 
 _INTERNAL_LOCK: Final = f"-{KAZOO}"
 """The suffix of the directory in which the waiters of a semaphore queue, in kazoo's convention."""
 
 _KAZOO_LEASE: Final = re.compile(r"[0-9a-f]{32}")
 _KAZOO_OR_OUR_MEMBER: Final = re.compile(r"[0-9a-f]{32}(?:__items__)?-(.*)")
-_JOB: Final = re.compile(r"/(?:entries|taken|dead)/entry-\d{3}-[^/]*$")
+_LEASE_RECORD: Final = "lease_holder"
+
+QUEUE_JOB: Final = re.compile(r"/(?:entries|taken|dead)/entry-\d{3}-[^/]*$")
+"""Matches the path of a queue's job. A search leaves those out, because a queue may have a million."""
 
 
 class Participant(msgspec.Struct):
@@ -55,6 +61,8 @@ class Participant(msgspec.Struct):
     since_ms: int | None = None
     session: str | None = None
     client: str | None = None
+    until_ms: int | None = None
+    """The end of a timed lease, whose ``since_ms`` is when it was last taken or renewed."""
 
 
 class LockReport(msgspec.Struct):
@@ -66,8 +74,8 @@ class LockReport(msgspec.Struct):
     waiters: list[Participant] = []
 
 
-async def find_locks(client: Client, top: str) -> tuple[list[LockReport], list[str]]:
-    """Return the recipes in use at and below ``top``, and the paths that could not be read.
+async def find_locks(client: Client, top: str, now_ms: int) -> tuple[list[LockReport], list[str]]:
+    """Return the recipes in use at and below ``top`` at the time ``now_ms``, and the paths that could not be read.
 
     Raises:
         RequestFailed: NONODE or NOAUTH: ``top`` is missing or unreadable.
@@ -78,7 +86,8 @@ async def find_locks(client: Client, top: str) -> tuple[list[LockReport], list[s
     await survey.walk([top] if top == "/" else [top, f"{top}{_INTERNAL_LOCK}"])
     if top in reader.unreadable:
         await client.get_children(top)
-    return await survey.report(), sorted(reader.unreadable)
+    reports = [*await survey.report(), *await survey.report_timed_leases(now_ms)]
+    return sorted(reports, key=lambda each: each.path.split("/")), sorted(reader.unreadable)
 
 
 class _Survey:
@@ -104,7 +113,7 @@ class _Survey:
                 contenders = 0
                 for name in names:
                     path = join(folder, name)
-                    if path == system or _JOB.search(path):  # A queue may have a million jobs, and none is a lock.
+                    if path == system or QUEUE_JOB.search(path):
                         continue
                     contenders += (is_contender := KNOWN_NAME.search(name) is not None)
                     if is_contender or LEASE_NAME.search(name):
@@ -117,7 +126,7 @@ class _Survey:
             level += [path for path, (_, stat) in found.items() if stat.num_children]
 
     async def report(self) -> list[LockReport]:
-        """Return the recipes, sorted by path."""
+        """Return the recipes that depend on sessions."""
         await self._order_contenders()
         reports: dict[str, LockReport] = {}
         for folder in sorted(self._queues, key=lambda each: not self._has_leases(each)):  # Waiters need their leases.
@@ -126,7 +135,28 @@ class _Survey:
         await self._read_missing(path for each in partitions for path in self._paths_below(join(each, "party")))
         for path in partitions:
             self._add_partition(path, reports)
-        return sorted(reports.values(), key=lambda each: each.path.split("/"))
+        return list(reports.values())
+
+    async def report_timed_leases(self, now_ms: int) -> list[LockReport]:
+        """Return the timed leases that have not expired. An unreadable one is included, because it cannot be taken."""
+        records = {path: join(path, _LEASE_RECORD) for path, names in self._children.items() if _LEASE_RECORD in names}
+        await self._read_missing(records.values())
+        holders = {path: self._describe_lease(record) for path, record in records.items() if self._exists(record)}
+        return [
+            LockReport(path, "timed lease", [holder])
+            for path, holder in holders.items()
+            if holder.until_ms is None or now_ms < holder.until_ms
+        ]
+
+    def _describe_lease(self, path: str) -> Participant:
+        if (znode := self._znodes.get(path)) is None:
+            return Participant(path)
+        try:
+            lease = msgspec.json.decode(znode[0] or b"", type=LeaseRecord)
+            end = dt.datetime.strptime(lease.end, TIME_FORMAT).replace(tzinfo=dt.UTC)
+        except msgspec.DecodeError, ValueError:
+            return Participant(path, since_ms=znode[1].mtime)
+        return Participant(path, lease.holder, znode[1].mtime, until_ms=round(1000 * end.timestamp()))
 
     async def _read_missing(self, paths: Iterable[str]) -> None:
         self._znodes |= await self._reader.get([path for path in paths if path not in self._znodes])
