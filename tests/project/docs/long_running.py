@@ -84,7 +84,7 @@ EXAMPLES = {
     "cluster": Example("service.py", "service.py", 'print("leading', True, "/leader"),
     "election": Example("leader.py", "leader.py one", "with contextlib.suppress(Conn", True, "/leader"),
     "scheduled": Example("scheduled.py", "scheduled.py", 'print("reporting', False, "/scheduler"),
-    "beat": Example("beat.py", "beat.py", "delay = ", True, "/beat"),
+    "schedule": Example("invoices.py", "invoices.py", 'print(f"billing', False),
     "queue": Example("consumer.py", "consumer.py", "client.retry(client.set", False, "", send_job),
     "shards": Example("shards.py", "shards.py one", "time.sleep(", True, "/shards/party"),
     "settings": Example("settings.py", "settings.py", 'print("limit', False, "", change_settings),
@@ -96,8 +96,10 @@ FAULTS = ("error", "connection-loss", "lost-session", "outage")
 ENSEMBLE_FAULTS = ("rolling-restart", "killed-leader", "partition")
 LOCK_PER_REQUEST = ("fastapi", "flask", "celery-skipping")
 """The examples that have no loop. Their only client calls are those of the lock that each request takes."""
+WITHOUT_CLIENT_CALLS = (*LOCK_PER_REQUEST, "schedule")
+"""The examples whose only client calls are those of a recipe."""
 
-FASTER = {"beat.py": ('"schedule": 60', '"schedule": 0.2')}
+FASTER = {"invoices.py": ('"0 3 * * *", zone="Europe/Berlin"', "1")}
 CLIENT_CALL = re.compile(
     r"(?m)^( +)((?:await |data, stat = )?client\.(?:retry\(\w+\.)?(?:get|set|create|commit|transaction)\b.*)"
 )

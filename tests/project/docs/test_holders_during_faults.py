@@ -87,7 +87,7 @@ CHILD = 'f"while :; do echo $(basename $PWD) - {term.fencing_token} >>../journal
 RETRY = 'client.retry(client.set, "/", b"offset 42")'
 PLAIN_JOB = {'term.run, "interval", [report]': 'journal.record, "interval", [term.fencing_token]'}
 EDITS = {
-    "beat": dict([FASTER["beat.py"]]),
+    "schedule": dict([FASTER["invoices.py"]]),
     "lock": {"in (1, 2)": "in range(1000)", "timeout=30": "timeout=300"},
     "export": {"3, timeout=30": "1, timeout=300"},
     "async-lock": {"timeout=30": "timeout=300"},
@@ -291,7 +291,7 @@ def test_retry_before_the_shutdown_fails_the_restart_check(tmp_path, stack):
 
 @pytest.mark.completeness
 def test_every_example_that_holds_something_is_listed():
-    holds = re.compile(r"\b(\w*Lock|Semaphore|Election|Partition)\(|Queue\(.*\.(run|taken)")
+    holds = re.compile(r"\b(\w*Lock|Semaphore|Election|Partition|Schedule)\(|Queue\(.*\.(run|taken)")
     found = {name for name, text in PROGRAMS.items() if name and not name.startswith("test_") and holds.search(text)}
     assert found == {example.program for example in HOLDERS.values()}
     assert all(compile(build_program(name), name, "exec") for name in RUNNABLE if name != "settings")
