@@ -9,6 +9,7 @@ from trioquorum.zab.leader_placement import (
     BACKOFF_TICKS,
     Delay,
     FollowerReport,
+    LatePings,
     LeaderReport,
     LogReport,
     QuerySchedule,
@@ -234,3 +235,22 @@ def test_failed_successor_is_preferred_to_one_without_capacity():
     trouble = Trouble.HUNG_LOG  # No other trouble makes a follower without capacity a candidate.
     followers = {sid: FollowerReport(sid, 0.0, sid == 2) for sid in (2, 3, 4, 5)}
     assert decide(trouble, leader(failed_successors=(2,), **TROUBLED[trouble]), followers) == 2
+
+
+@pytest.mark.parametrize(
+    ("replies", "now", "rtt_s", "expected_s"),
+    [
+        pytest.param([], 0, 0.25, 0.25, id="a fast link"),
+        pytest.param([], 1, 0.5, 0, id="an unanswered ping"),
+        pytest.param([(0, 5), (1, 5), (4, 5)], 5, 1, 0, id="one outage"),
+        pytest.param([(0, 5), (6, 6.25)], 7, 1, 0, id="a fast ping after the outage"),
+        pytest.param([(0, 0.5), (0.5, 1)], 1, 0.5, 0.5, id="two late round trips in a row"),
+        pytest.param([(0, 1), (59, 61)], 61, 2, 2, id="two outages within a minute"),
+        pytest.param([(0, 1), (60, 62)], 62, 2, 0, id="two outages far apart"),
+    ],
+)
+def test_late_ping_counts_only_if_lateness_recurs(replies, now, rtt_s, expected_s):
+    pings = LatePings(tick_s=2)
+    for sent_at, answered_at in replies:
+        pings.record_reply(answered_at, sent_at)
+    assert pings.discount_outage(now, rtt_s) == expected_s

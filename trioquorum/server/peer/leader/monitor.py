@@ -95,12 +95,19 @@ class LeaderMonitor:
             driver.quorum_rtt_s = leader.delay.quorum_s
             await driver.query_followers(lambda: True)
             await trio.sleep(leader.tick_s / 10)
-        await driver.query_followers(lambda: isinstance(decide(trouble, self._report(), driver.replies()), int))
-        return decide(trouble, self._report(), driver.replies())
 
-    def _report(self) -> LeaderReport:
+        def judge() -> int | Verdict:
+            return decide(trouble, self._report(ignores_outages=True), driver.replies())
+
+        await driver.query_followers(lambda: isinstance(judge(), int))
+        return judge()
+
+    def _report(self, *, ignores_outages: bool = False) -> LeaderReport:
         context, machine, log = self._context, self._machine, self._context.log
-        rtts = {it.sid: it.ping_rtt_s for it in self._port.handlers.values() if it.synced and it.participant}
+        followers = [it for it in self._port.handlers.values() if it.synced and it.participant]
+        rtts = {it.sid: it.ping_rtt_s for it in followers}
+        if ignores_outages:
+            rtts = {it.sid: it.late_pings.discount_outage(trio.current_time(), rtts[it.sid]) for it in followers}
         shortage = "disk space" if context.disk_space.nearly_full else "memory" if context.options.growth.closed else ""
         return LeaderReport(
             my_id=context.config.my_id,
