@@ -30,6 +30,43 @@ def decided(
     return agreement
 
 
+@pytest.mark.parametrize(("accepted", "is_abstention"), [(5, False), (4, True)])
+def test_repeated_promise_is_neither_an_abstention_nor_late(accepted: int, is_abstention: bool) -> None:
+    agreement = EpochAgreement(1, config(1, 2, 3), 4)
+    agreement.set_leader_summary(4, zx("4.7"))
+    for sid in (1, 2):
+        agreement.propose_epoch(sid, 4)
+    agreement.ack_epoch(1, 4, zx("4.7"))
+    assert agreement.dispensable_laggards() == {2}
+    agreement.propose_epoch(2, accepted)
+    assert not agreement.ack_epoch(2, -1, zx("4.7"))
+    assert (agreement.obstacle() is not None, agreement.dispensable_laggards()) == (is_abstention, set())
+
+
+@pytest.mark.parametrize("objection", ["leaves", "abstains"])
+@pytest.mark.parametrize("has_promised", [False, True])
+def test_voter_objects_only_if_it_has_not_promised(objection: str, has_promised: bool) -> None:
+    agreement = decided()
+    if has_promised:
+        agreement.ack_epoch(2, 4, zx("4.7"))
+    assert not agreement.has_objectors()
+    if objection == "leaves":
+        agreement.voter_looking(2)
+    else:
+        agreement.ack_epoch(2, -1, zx("4.7"))
+    assert agreement.has_objectors() is not has_promised
+
+
+def test_laggard_is_needed_if_every_quorum_includes_it_until_it_leaves() -> None:
+    pair, three = decided(config(1, 2)), decided()
+    for agreement in (pair, three):
+        agreement.ack_epoch(1, 4, zx("4.7"))
+    three.voter_looking(3)
+    assert (pair.needs_laggards(), three.needs_laggards()) == (True, False)
+    pair.voter_looking(2)
+    assert not pair.needs_laggards()
+
+
 def test_new_epoch_exceeds_all_accepted_epochs_of_quorum() -> None:
     agreement = EpochAgreement(1, config(1, 2, 3), 3)
     assert agreement.propose_epoch(1, 3) is None
