@@ -5,12 +5,19 @@ from tests.bugs.planting import Bug, edit, prepend
 from tests.protocol.ensembles.test_blocked_ports import (
     test_outdated_servers_do_not_win_in_turn_while_the_current_ones_withdraw as outdated_winners,
 )
+from tests.protocol.ensembles.test_yielding import (
+    test_follower_pauses_if_its_link_fails_after_each_synchronization as failing_link,
+    test_winner_does_not_yield_during_a_slow_handshake as slow_handshake,
+)
+from tests.protocol.liveness.test_cold_starts import test_write_survives as write_survives
+from tests.protocol.liveness.test_outages import test_former_stall_keeps_the_promise as former_stall
 from tests.simulator.directed_plans import LINK_FAULT_PLANS, directed_plan
 from tests.simulator.test_saved_failures import PLANS
 from trioquorum.simulator.distant_recovery import RULE as DISTANT_VOTER_IS_FOUND
 from trioquorum.simulator.faults.links import RULE as WRITES_CONTINUE
 
 ELECTION = "zab.election:Election"
+DISCOVERY = "server.peer.leader.discovery:LeaderDiscovery"
 HAS_QUORUMS = "zab.electorate:Electorate.has_all_quorums"
 MAY_FETCH = "zab.history_transfer:may_fetch"
 CHECK_TRANSFER = "zab.history_transfer:HistoryTransfer._check"
@@ -18,6 +25,8 @@ CHECK_TRANSFER = "zab.history_transfer:HistoryTransfer._check"
 UP_TO_DATE = "the leader is as up to date as its voters"
 QUORUM_WRITES = "writes continue while a server reaches a quorum"
 NO_LEADER = "no leader is elected"
+LATE = "are promised"
+WRITE_IS_LOST = "the result is: lost"
 
 vote_with_what_is_applied = Bug(  # trap 12, ZOOKEEPER-2845: the log may be ahead of the tree.
     prepend(
@@ -92,6 +101,49 @@ withdrawal_waits_for_a_candidate_that_cannot_win = Bug(
     edit(f"{ELECTION}.others_may_elect", "if own <= (note.peer_epoch, note.zxid)", "if sid != self.my_id"),
     edit(f"{ELECTION}.others_may_elect", "if it.zxid != UNTRUSTED_ZXID"),
     DirectedPlan(PLANS["no-leader-soon-after-blocked-ports-are-repaired"], QUORUM_WRITES, marks=["nightly"]),
+)
+
+winner_never_yields = Bug(
+    prepend(f"{DISCOVERY}.may_yield", "return False"),
+    FailingTest(LATE, former_stall, "four voters split in pairs", marks=()),
+    FailingTest(LATE, former_stall, "a follower cannot dial, and the old leader is ahead"),
+    DirectedPlan(PLANS["late-vote-splits-a-hierarchical-election"], "a restart is quick", marks=["nightly"]),
+)
+
+repeated_promise_counts_as_a_lost_disk = Bug(
+    edit("zab.handshake:EpochAgreement.ack_epoch", "and self._accepted_epochs.get(sid) != self.epoch"),
+    FailingTest(LATE, former_stall, "a follower cannot dial, and the old leader is ahead", marks=()),
+)
+
+votes_are_resent_once_a_minute = Bug(
+    edit("zab.resend_backoff:INTERVAL_MS_MAX", "2000", "60_000"),
+    FailingTest(LATE, former_stall, "an observer overlooks the new leader", marks=()),
+)
+
+brief_terms_cause_no_pause = Bug(
+    edit("zab.retry_policy:BRIEF_ROLES_MAX", "5", "1000"), FailingTest("<= 12", failing_link)
+)
+
+winner_yields_during_a_handshake = Bug(
+    edit(f"{DISCOVERY}.wait_for_epoch", "and not self._has_handshakes()"), FailingTest("== [2]", slow_handshake)
+)
+
+every_winner_yields = Bug(
+    prepend("zab.yielding:is_replaceable", "return True"),
+    FailingTest(WRITE_IS_LOST, write_survives, "a slow port", marks=()),
+    FailingTest(WRITE_IS_LOST, write_survives, "a slow disk"),
+)
+
+one_equal_candidate_replaces_a_winner = Bug(
+    prepend("zab.yielding:is_replaceable", "return any(it >= own for it in reported.values())"),
+    FailingTest(WRITE_IS_LOST, write_survives, "two slow ports"),
+)
+
+recorded_commits_are_ignored = Bug(
+    prepend("zab.yielding:count_other_copies", "return None"),
+    FailingTest(WRITE_IS_LOST, write_survives, "a recorded commit and a very slow port"),
+    FailingTest(WRITE_IS_LOST, write_survives, "a recorded commit and a very slow disk"),
+    FailingTest(WRITE_IS_LOST, write_survives, "a recorded commit and two very slow ports"),
 )
 
 near_voters_never_wait_longer = Bug(
