@@ -23,9 +23,10 @@ ROUNDS_MIN: Final = 3
 ROUND_TRIP_TOLERANCE: Final = 0.2
 """The relative difference that a measured round trip may have from that of its workload."""
 START_UP_FIGURES: Final = frozenset(
-    {"restart_s", "replay_s", "start of all → first write, s", "library_failed_calls", "library_duplicates"}
+    {"restart_s", "replay_s", "start of all → first write, s"}
+    | {"library_failed_calls", "library_duplicates", "blocked_successor_s"}
 )
-"""The published figures that are exempt from the warm-up rule, because they measure starting JVMs, or are counts."""
+"""The published figures that are exempt from the warm-up rule: they measure starting JVMs, counts or timeouts."""
 
 
 class Series(msgspec.Struct, omit_defaults=True):

@@ -53,6 +53,7 @@ RUNS: Final = {
     "failover-clients": f"{_BENCH} failover-clients --plain CHECKOUT --rounds 3",
     "failover-calls": "python -m bench failover-calls --rounds 3",
     "silent-failover": f"{_BENCH} silent-failover --plain CHECKOUT --rounds 3",
+    "blocked-successor": "python -m bench blocked-successor --rounds 3",
     "memory": f"{_BENCH} memory",
     "million": f"{_COMPARE} --rounds 3 data",
     "join": f"{_BENCH} production join --znodes 1000000 --rounds 3",

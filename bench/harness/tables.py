@@ -13,7 +13,7 @@ import msgspec
 from bench.harness import data_files
 from bench.harness.data_files import COMPILED, JAVA, PURE
 from bench.harness.report import FLOOR, number, spread, table
-from bench.scenarios import cores
+from bench.scenarios import blocked_successor, cores
 
 CPU: Final = "CPU µs per unit"
 RATE: Final = "rate_per_s"
@@ -61,6 +61,7 @@ _LEADER_PERCENT: Final = 100 / 3
 _COUNTS: Final = ("_disconnects", "_failed_calls", "_duplicates", "locks_lost")
 """The endings of the names of figures that are counts."""
 _SILENT_PAUSE: Final = ("silent-failover", "silent-failover", "pause_s")
+_BLOCKED_PAUSE: Final = ("blocked-successor", "blocked-successor", blocked_successor.PAUSE)
 _FAILED_CALLS: Final = ("failover-calls", "failover-calls", "library_failed_calls")
 _CORES: Final = {
     load: [
@@ -164,6 +165,11 @@ TABLES: Final = {
         },
         (*SERVERS, "etcd"),
         -1,
+    ),
+    "blocked-successor": Table(
+        "the successor's quorum port is blocked",
+        {"seconds from `kill -9` of the leader to the next write": _BLOCKED_PAUSE},
+        (PURE, JAVA, "etcd"),
     ),
     "memory": Table(
         "bytes for",
@@ -323,6 +329,8 @@ def _format_median(row: Row, values: Sequence[float]) -> str:
         if math.isclose(median, _LEADER_PERCENT, abs_tol=0.01):
             return "only its own clients"
         return "all" if median == 100 else f"{number(median)} %"
+    if row == _BLOCKED_PAUSE and median >= blocked_successor.TIMEOUT_S:
+        return f"over {median:g}"
     return f"{median:,g}" if row[2].endswith(_COUNTS) else number(median)
 
 

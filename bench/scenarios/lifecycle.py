@@ -75,7 +75,7 @@ def failover(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> I
                 shares += warm_up.warm_again(load).values()
                 machine.wait_idle(servers.pids().values())
                 leader = servers.leader()
-                times.append(_kill(servers, leader, next(names)))
+                times.append(time_failover(servers, leader, next(names)))
                 servers.start(leader)
                 servers.wait_serving()
                 machine.wait_idle(servers.pids().values())
@@ -85,11 +85,14 @@ def failover(make: Make, folder: Path, workload: Workload, warm_up: WarmUp) -> I
         yield round_
 
 
-def _kill(servers: ZooKeepers, leader: int, name: str) -> float:
+def time_failover(servers: ZooKeepers, leader: int, name: str, timeout_s: float = 60.0) -> float:
     """Kill the leader, and return the seconds until a survivor's client has a write acknowledged.
 
     The clients write immediately on their open connections. When a survivor closes one, its client retries with the
     same session every few milliseconds.
+
+    Raises:
+        TimeoutError: no write was acknowledged within ``timeout_s``.
     """
     runners, sockets = [], []
     for i in list(servers.processes):
@@ -101,7 +104,7 @@ def _kill(servers: ZooKeepers, leader: int, name: str) -> float:
     servers.kill(leader)
     for runner, sock in zip(runners, sockets, strict=True):
         runner.adopt(sock)
-    return first_write(runners, servers.check_alive) - began
+    return first_write(runners, servers.check_alive, timeout_s) - began
 
 
 @contextmanager

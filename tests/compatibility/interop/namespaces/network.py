@@ -157,6 +157,11 @@ class Network:
         rules = "".join(f"tcp dport {port} drop; " for port in ports)
         self._load(node, "ports", f"chain input {{ type filter hook input priority 0; {rules}}}")
 
+    def block_new_connections(self, node: int, port: int) -> None:
+        """Drop the attempts to connect to a TCP port of ``node``. Open connections keep working."""
+        rule = f"tcp dport {port} tcp flags & (syn | ack) == syn drop; "
+        self._load(node, "ports", f"chain input {{ type filter hook input priority 0; {rule}}}")
+
     def isolate(self, client: int) -> None:
         """Drop all packets to and from ``client`` until ``rejoin``, independently of any cuts."""
         self._isolated.add(client)
