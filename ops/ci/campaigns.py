@@ -28,6 +28,12 @@ PYTEST = "env CI=1 ops/test -q"
 TEST_TOOLS = "tests/compatibility/previous tests/kit tests/project/coverage tests/simulator/test_mutate.py"
 """The paths whose slow tests ``.ci/run`` omits, because they test only the test tools."""
 
+LIVENESS_FAMILIES = ("restarts", "second-faults", "repairs", "hubs", "four", "five", "observers", "groups", "cluster")
+"""The sampled families of ``tests/protocol/liveness/cases.py``."""
+
+COLD_STARTS_BASELINE = "7d2a3bbd"
+"""The commit of 0.12.0, the last release in which no winner yields early."""
+
 PUBLIC_TESTS = {
     "client": ["tests/client"],
     "fixtures": ["tests/testing"],
@@ -125,6 +131,22 @@ def synchronization(night: Night) -> Iterator[Step]:
     for offset in range(0, SEEDS_PER_DATE if night.full else 3 * SEEDS_PER_STEP, SEEDS_PER_STEP):
         options = f"--seed {night.date.toordinal() * SEEDS_PER_DATE + offset} --runs {SEEDS_PER_STEP}"
         yield Step(f"from {offset}", f"python -m tests.protocol.stress {options}")
+
+
+def liveness(night: Night) -> Iterator[Step]:
+    """The time without writes under lasting network faults, and cold starts beside rolled-back disks.
+
+    Three voters run exhaustively every night, with a fresh schedule. The other families are sampled. A fixed set of
+    cold starts also runs on 0.12.0, and must keep every write that it keeps. With fresh seeds, either release can win a
+    race by chance, so those are judged only by the documented limits.
+    """
+    command, size = "python -m tests.protocol.liveness", 1000 if night.full else 100
+    yield Step("three", f"{command} outages three --seed {night.seed}")
+    for family in LIVENESS_FAMILIES:
+        yield Step(family, f"{command} outages {family} --sample {size} --seed {night.seed}")
+    seeds = f"--seed {night.date.toordinal() * SEEDS_PER_DATE} --runs {2 * size}"
+    yield Step("cold starts", f"{command} cold-starts {seeds}")
+    yield Step("cold starts on both releases", f"{command} cold-starts --runs 400 --baseline {COLD_STARTS_BASELINE}")
 
 
 def lint(night: Night) -> Iterator[Step]:
@@ -250,6 +272,7 @@ CAMPAIGNS: dict[str, Callable[[Night], Iterator[Step]]] = {
     "instructions": instructions,
     "seeds": seeds,
     "synchronization": synchronization,
+    "liveness": liveness,
     "lint": lint,
     "upstream": upstream,
     "previous": previous,
