@@ -49,6 +49,7 @@ def count_watches(server):
 CASES = list(product(USES, ("", "/apps/shop")))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "chroot"), sample(CASES, quick=[("Barrier", "/apps/shop"), ("Members", "")], long=[("DoubleBarrier", "")])
 )
@@ -96,6 +97,7 @@ async def test_ended_wait_keeps_the_watch_of_another_task(other_wait, autojump_c
         assert await client.exists("/gate") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chroot", ["", "/apps/shop"])
 @pytest.mark.parametrize("existing", ["", "/a", "/a/b", "/a/b/c/lock"])
 async def test_only_a_created_path_is_deleted_and_never_its_ancestors(existing, chroot, autojump_clock):
@@ -208,6 +210,8 @@ async def create_emptied_containers(client, number):
                 batch.create(f"/{key}", container=True).create(f"/{key}/child").delete(f"/{key}/child")
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("per_minute", "deleted"), [(None, 1200), (10_000, 170), (60, 1)])
 async def test_deletions_in_one_second(per_minute, deleted, autojump_clock):
     """10,000 is the default of ZooKeeper and of release 0.1.0, and applies like any other explicit value."""
@@ -259,6 +263,7 @@ def test_test_server_deletes_ttl_znodes_promptly():
         assert blocking.Barrier(client, "/short-lived").wait(timeout=20), "too slow"
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("is_changed_first", [False, True])
 @pytest.mark.parametrize("half_trips", range(8))
 async def test_lock_whose_znode_is_deleted_leaves_no_watch(half_trips, is_changed_first, autojump_clock):

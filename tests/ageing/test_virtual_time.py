@@ -235,6 +235,7 @@ def test_every_recipe_is_used():
     assert set(USES) == find_recipe_names()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("steps", "census_interval"),
     [

@@ -21,6 +21,7 @@ SMALL = """() => [...document.querySelectorAll("button, select, summary, input, 
     .map(([it, { width, height }]) => `${it.outerHTML.slice(0, 90)} ${width.toFixed()} x ${height.toFixed()}`)"""
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("theme", sample(["light", "dark"], long=["dark"]))
 def test_text_contrast_meets_wcag_aa(opened: Watched, theme: str) -> None:
     page = opened.page
@@ -32,6 +33,7 @@ def test_text_contrast_meets_wcag_aa(opened: Watched, theme: str) -> None:
         assert page.evaluate(FAINT) == [], tab
 
 
+@pytest.mark.daily
 def test_phone_layout_has_top_tabs_and_large_touch_targets(browser: Browser, running: RunningEnsemble) -> None:
     context = browser.new_context(viewport=PHONE, has_touch=True, is_mobile=True)  # type: ignore[arg-type]
     page = context.new_page()

@@ -166,6 +166,7 @@ def check_moment(said, state, is_quorum):
         assert said["sides"].count("accepts writes") <= 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_page_agrees_with_the_simulator(modules, seed):
     plan = draw_plan(seed)

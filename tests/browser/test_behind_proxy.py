@@ -69,6 +69,7 @@ def test_proxy_accepts_large_restore_upload(proxy: tuple[str, ssl.SSLContext]) -
         assert b'"command": "restore"' in answer.read()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("path", ["", "/zookeeper"])
 def test_page_and_commands_work_through_tls_proxy(proxy: tuple[str, ssl.SSLContext], browser: Browser) -> None:
     url, trust = proxy

@@ -52,6 +52,7 @@ def go(tree: Watched, path: str) -> None:
     expect(tree.page.locator(f'.label[aria-current][data-path="{path}"]')).to_be_visible()
 
 
+@pytest.mark.daily
 def test_long_child_list_is_virtualized_and_scrollable(tree: Watched) -> None:
     page = tree.page
     expect(page.locator('.label[data-path="/many"] .count')).to_have_text("5,000")
@@ -67,6 +68,7 @@ def test_long_child_list_is_virtualized_and_scrollable(tree: Watched) -> None:
     assert page.locator(".znodes .label").count() < 100, "only what can be seen is in the page"
 
 
+@pytest.mark.daily
 def test_path_autocomplete_and_search(tree: Watched) -> None:
     page = tree.page
     page.fill("#path", "/many/child-0012")
@@ -86,6 +88,7 @@ def test_path_autocomplete_and_search(tree: Watched) -> None:
     expect(page.locator(".znode .problem")).to_contain_text("never existed")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("name", "seen"),
     [(LONG, LONG), pytest.param(MARKUP, MARKUP, marks=pytest.mark.nightly), (RTL, RTL.replace("\u202e", "⟨202e⟩"))],
@@ -125,6 +128,7 @@ SHOWN_NAMES = """parent => [...document.querySelectorAll(`.label[data-path^="${p
 """Returns the characters of each child's name that are neither clipped nor replaced by an ellipsis."""
 
 
+@pytest.mark.daily
 def test_long_similar_names_look_different(tree: Watched, client: Any) -> None:
     names = [f"{LONG}-{number:010d}" for number in (8, 9, 18, 19, 20)]
     names += [f"{'m' * 100}{word}{'m' * 100}" for word in ("eu", "us")]
@@ -140,6 +144,7 @@ def test_long_similar_names_look_different(tree: Watched, client: Any) -> None:
     assert [it.rpartition("…")[2] for it in shown if it.startswith("n")] == ["8", "9", "18", "19", "20"]
 
 
+@pytest.mark.daily
 def test_editor_supports_json_text_and_binary(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/data", json.dumps(CONFIG).encode())
@@ -164,6 +169,7 @@ def test_editor_supports_json_text_and_binary(tree: Watched, client: Any) -> Non
     client.delete("/data")
 
 
+@pytest.mark.daily
 def test_unsaved_edit_survives_concurrent_write(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/shared", b"one")
@@ -183,6 +189,7 @@ def test_unsaved_edit_survives_concurrent_write(tree: Watched, client: Any) -> N
     client.delete("/shared")
 
 
+@pytest.mark.daily
 def test_acl_editor_saves_new_entry(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/guarded", b"")
@@ -199,6 +206,7 @@ def test_acl_editor_saves_new_entry(tree: Watched, client: Any) -> None:
     client.delete("/guarded")
 
 
+@pytest.mark.daily
 def test_recursive_delete_asks_for_confirmation_with_count(tree: Watched, client: Any) -> None:
     page = tree.page
     for path in ("/old/a/b", "/old/a/c", "/old/d"):
@@ -220,6 +228,7 @@ LONGEST_MS = 100
 """Twice the target of 50 ms, to allow for a busy machine."""
 
 
+@pytest.mark.daily
 def test_large_data_does_not_block_main_thread(tree: Watched, client: Any, browser: Browser) -> None:
     """Measures the main thread's CPU time, best of three, because other programs may delay it."""
     page = tree.page

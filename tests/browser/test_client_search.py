@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 ROWS_MAX = 200
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("count", [CLIENTS_MAX + 20, pytest.param(5000, marks=pytest.mark.nightly)])
 def test_search_finds_the_last_of_many_clients(blank, tmp_path, count):
     raise_open_file_limit()

@@ -16,6 +16,7 @@ from tests.kit.samples import sample
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["\ufeffname", "na\ufeffme"])
 def test_jute_string_round_trip_preserves_characters(modules: Page, name: str) -> None:
     read = modules.evaluate(
@@ -52,6 +53,7 @@ ACL = [
 """An ACL as a server may return it."""
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("digest", "name", "size"), [("SHA1", "SHA-1", 20), ("SHA-256", "SHA-256", 32)])
 def test_acl_editor_keeps_entries_and_hashes_new_passwords(modules: Page, digest: str, name: str, size: int) -> None:
     saved = modules.evaluate(
@@ -114,6 +116,7 @@ def test_saved_value_is_visible_to_other_client(opened: Watched, client: Any, si
     client.delete(path)
 
 
+@pytest.mark.daily
 @pytest.mark.interop
 def test_oversized_value_shows_error_and_stays_in_editor(opened: Watched, client: Any) -> None:
     page = opened.page

@@ -49,6 +49,7 @@ def test_paste_over_everything_replaces_the_whole_value(user, client, keys):
     assert (user.outcome(1), read(client, path)[0]) == ("saved", b'{"short": true}')
 
 
+@pytest.mark.daily
 def test_large_binary_value_is_edited_as_a_whole(user, client):
     old, field = bytes(range(256)) * 100, user.page.locator(".data-hex")
     client.create("/binary", old)
@@ -62,6 +63,7 @@ def test_large_binary_value_is_edited_as_a_whole(user, client):
     assert (user.outcome(1), read(client, "/binary")[0]) == ("saved", old + b"A")
 
 
+@pytest.mark.daily
 def test_conflict_shows_both_versions(user, client):
     page = user.page
     client.create("/both", b"old")
@@ -83,6 +85,7 @@ def test_conflict_shows_both_versions(user, client):
     expect(user.value).to_have_value("theirs again")
 
 
+@pytest.mark.daily
 def test_draft_creates_its_deleted_znode_again_with_the_last_acl(user, client):
     client.create("/draft", b"old")
     log_in(user.page, "ann:secret")
@@ -133,6 +136,7 @@ def test_plan_is_refused_after_a_change_of_its_znodes(user, client, action, chan
     assert (bool(client.exists(f"{path}/child")), client.exists(f"{path}-copy")) == (True, None)
 
 
+@pytest.mark.daily
 def test_plans_name_their_paths_and_an_empty_target_is_refused(user, client):
     page, dialog = user.page, user.page.locator("dialog")
     client.create("/named/z", b"kept", parents=True)
@@ -154,6 +158,7 @@ def test_plans_name_their_paths_and_an_empty_target_is_refused(user, client):
     expect(dialog).to_contain_text("set the ACL of /named/z")
 
 
+@pytest.mark.daily
 def test_return_to_a_moment_shows_what_it_reverts(user, client):
     client.create("/moment", b"first")
     client.set("/moment", b"newer")
@@ -168,6 +173,7 @@ def test_return_to_a_moment_shows_what_it_reverts(user, client):
         expect(reverted).to_contain_text(text)
 
 
+@pytest.mark.daily
 def test_acl_of_the_creation_is_shown_and_put_back(user, client):
     client.create("/born", acl=ANN_ONLY)
     client.set_acl("/born", OPEN)
@@ -241,6 +247,7 @@ def test_back_shows_nothing_of_the_previous_user(user, client, reloads):
     assert "hidden-" not in f"{page.content()} {fields}"
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("action", ["Import", pytest.param("Delete", marks=pytest.mark.nightly)])
 def test_double_click_runs_a_plan_once(user, client, action):
     path = client.create("/twice-", sequence=True)

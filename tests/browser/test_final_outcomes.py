@@ -55,6 +55,7 @@ def confirm_deletion(user, path):
     user.page.click("dialog .danger")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("held_from", [0, 1], ids=["request", "acknowledgement"])
 def test_delayed_message_deletes_nothing_after_not_saved(blank, running, held_from):
     user, path = User(blank, running), f"/delayed{held_from}"
@@ -71,6 +72,7 @@ def test_delayed_message_deletes_nothing_after_not_saved(blank, running, held_fr
         assert client.exists(path)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("action", ["Copy", "Move"])
 def test_stopped_copy_that_cannot_be_resumed_is_not_reported_as_saved(blank, running, action):
     user, source, target = User(blank, running), f"/source-{action}", f"/target-{action}"
@@ -90,6 +92,7 @@ def test_stopped_copy_that_cannot_be_resumed_is_not_reported_as_saved(blank, run
         expect(user.writes.first).to_contain_text(f"{target}/child has another value than its original")
 
 
+@pytest.mark.daily
 def test_finished_copy_whose_reply_is_lost_is_reported_as_saved(blank, running):
     user = User(blank, running)
     with other_client(running) as client:
@@ -103,6 +106,7 @@ def test_finished_copy_whose_reply_is_lost_is_reported_as_saved(blank, running):
         assert user.outcome(1) == "saved"
 
 
+@pytest.mark.daily
 def test_frozen_peer_commits_no_batch_after_the_report(blank, running):
     user, size = User(blank, running), 4000
     blank.show_ensemble()

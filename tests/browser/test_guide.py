@@ -68,6 +68,7 @@ def fresh(blank, tmp_path):
         assert blank.problems == []
 
 
+@pytest.mark.daily
 def test_election_and_synchronization(fresh):
     page = fresh.page
     fresh.leader()
@@ -129,6 +130,7 @@ def test_election_and_synchronization(fresh):
     expect(page.locator("#which option:checked")).not_to_contain_text("joined")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("screen", [LAPTOP, PHONE], ids=["laptop", "phone"])
 def test_picked_step_and_its_explanation_are_both_in_view(opened, screen):
     page = opened.page
@@ -154,6 +156,7 @@ def test_restart_button_keeps_its_column_on_a_phone(opened):
     assert restart.bounding_box()["x"] == before
 
 
+@pytest.mark.daily
 def test_every_tab_is_in_view(opened):
     for width in (LAPTOP["width"], 920, 600, PHONE["width"], 320):
         opened.page.set_viewport_size(PHONE | {"width": width})
@@ -161,11 +164,13 @@ def test_every_tab_is_in_view(opened):
         assert not opened.page.locator("#tabs").evaluate(IS_CLIPPED), width
 
 
+@pytest.mark.daily
 def test_each_checkbox_of_the_diagram_is_next_to_its_own_label(opened):
     labels = opened.page.locator(".picture-bar input").evaluate_all("(all) => all.map((it) => it.nextSibling.data)")
     assert labels == ["slow motion", "transactions"]
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("paused_by", ["button", "signal"])
 def test_task_tree_of_an_unresponsive_peer_is_marked_stale(opened, running, paused_by):
     page, peer = opened.page, opened.leader() % 3 + 1
@@ -187,6 +192,7 @@ def test_task_tree_of_an_unresponsive_peer_is_marked_stale(opened, running, paus
     expect(section.locator(".stale-note")).to_be_hidden()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_axe_finds_nothing_on_any_tab(opened, theme):
     page = opened.page
@@ -198,6 +204,7 @@ def test_axe_finds_nothing_on_any_tab(opened, theme):
         assert_accessible(page)
 
 
+@pytest.mark.daily
 def test_recording_opens_at_its_start_in_causal_order(opened, tmp_path):
     start, simulate = blocks(GUIDE, "sh")
     assert start == "trioquorum ensemble --transport ws\n"

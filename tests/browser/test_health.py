@@ -37,6 +37,7 @@ def check_banner(page, level, pattern, folder):
         assert page.evaluate(FAINT) == []
 
 
+@pytest.mark.daily
 def test_banner_follows_the_ensemble_from_healthy_to_down_and_back(opened, tmp_path):
     page, leader = opened.page, opened.leader()
     check_banner(page, "healthy", "Healthy: all 3 peers are serving clients", tmp_path)
@@ -64,6 +65,7 @@ def test_no_peer_has_a_health_color(opened):
             assert 180 < hue(opened.page.locator(".skip").evaluate(script)) < 310
 
 
+@pytest.mark.daily
 def test_top_and_clients_name_a_busy_client(opened, running, tmp_path):
     client = KazooClient(hosts=running.hosts, auth_data=[("digest", "<b>ann:secret")])
     client.start(WITHIN_S)
@@ -149,6 +151,7 @@ def test_health_of_a_scene(modules, changes, groups, expected):
     assert re.match(expected, health)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("how", ["never reached", "lost", "silent"])
 def test_no_view_reports_an_outage_if_only_the_browser_is_cut_off(modules, how):
     cut_off = {"never reached": UNSEEN, "lost": DEAD, "silent": {"silent": True}}[how]
@@ -164,6 +167,7 @@ def test_no_view_reports_an_outage_if_only_the_browser_is_cut_off(modules, how):
         assert kinds == ["unseen" if peer in hidden else None for peer in "123"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("peer", [1, 3])
 @pytest.mark.parametrize("groups", [[], [[1], [2], [3]]])
 def test_diagnosis_with_a_start_time_is_in_the_present_perfect(modules, peer, groups):
@@ -218,6 +222,7 @@ def test_timeline_ends_a_term_when_the_leader_has_no_quorum(modules, events, end
     assert modules.evaluate(OUTAGE, [list(each) for each in (*synced, *established, *events)]) == ends
 
 
+@pytest.mark.daily
 def test_peers_are_not_shown_as_failed_while_the_page_connects(blank, running):
     """This includes a peer that ended and was restarted before the page opened."""
     blank.open_ensemble(running.url)

@@ -73,6 +73,7 @@ def log_in(page, text):
     page.keyboard.press("Enter")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("scheme", "host"), [("https", REMOTE), ("http", "localhost")])
 def test_sasl_user_reads_the_tree_its_history_and_a_subtree(remote_browser, tmp_path, scheme, host):
     with tree_tab(remote_browser, tmp_path, scheme, host) as (page, _):

@@ -239,6 +239,7 @@ class Mix:
             assert user.value.input_value().startswith("mine\n"), "the typed work is lost"
 
 
+@pytest.mark.daily
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_znode_is_as_the_page_reports(blank, running, seed):

@@ -85,6 +85,7 @@ def generate_values(kind):
     return [generate_value(Random(seed), 3) for seed in range(300)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", sample([*KINDS, "large lengths"], long=KINDS))
 def test_values_match_msgspec_in_both_directions(evaluate, kind):
     cases = [(value, encode(value)) for value in generate_values(kind)]
@@ -129,6 +130,7 @@ INVALID = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", INVALID)
 def test_invalid_recording_gets_a_clear_error(evaluate, fault):
     tails, expected = INVALID[fault]

@@ -73,6 +73,7 @@ def log_in(tab, secret):
     tab.wait_for_text(".login .user", says(f"Logged in as {secret.partition(':')[0]}"))
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "kind", [pytest.param("nginx", marks=pytest.mark.skipif(not NGINX, reason="there is no nginx")), "tunnel"]
 )
@@ -119,6 +120,7 @@ def test_edit_survives_the_server_behind_the_address(each_browser, tmp_path, sta
     assert tab.problems == []
 
 
+@pytest.mark.daily
 def test_session_prefers_the_server_behind_the_address_where_ip_acls_apply(each_browser, tmp_path, stack):
     tab, site = each_browser, Site(tmp_path, stack, "tunnel")
     stack.callback(tab.open, "about:blank")
@@ -135,6 +137,7 @@ def test_session_prefers_the_server_behind_the_address_where_ip_acls_apply(each_
     tab.wait_for("document.querySelector('.data')?.value === 'value'")
 
 
+@pytest.mark.daily
 def test_tree_says_why_it_cannot_use_a_relayed_peer(blank, tmp_path, stack):
     """A server announces no relays to a browser with a certificate."""
     page, site = blank.page, Site(tmp_path, stack, "tunnel")
@@ -148,6 +151,7 @@ def test_tree_says_why_it_cannot_use_a_relayed_peer(blank, tmp_path, stack):
     page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.daily
 def test_page_says_why_a_server_without_a_token_cannot_relay(each_browser, tmp_path, stack):
     tab, site = each_browser, Site(tmp_path, stack, "tunnel", token="")
     stack.callback(tab.open, "about:blank")
@@ -183,6 +187,7 @@ def test_frozen_follower_and_replaced_token_are_reported_as_such(each_browser, t
     assert tab.problems == []
 
 
+@pytest.mark.daily
 def test_port_forward_moves_between_servers_that_know_only_their_own_admin_port(each_browser, tmp_path, stack):
     """This is how a ``zoo.cfg``, and so the Helm chart, configures the servers."""
     tab, servers, (port,) = each_browser, stack.enter_context(Ensemble(tmp_path)), free_ports(1)

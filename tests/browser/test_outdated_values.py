@@ -53,6 +53,7 @@ def connect_tree(tab, peer):
     tab.wait_for_text(".at-session", lambda text: text.endswith(f"at peer {peer}"))
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("each_browser", "fault", "role"),
     sample(
@@ -116,6 +117,7 @@ def test_stopped_ensemble_has_no_current_values(each_browser, tmp_path):
     tab.wait_for_text("#controls .state", lambda text: text.split() == ["unknown"] * 3)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("each_browser", "width"),
     sample(product(BROWSERS, (360, 390)), long=[("chromium", 360)]),
@@ -146,6 +148,7 @@ CUT_PLACEHOLDERS = """[...document.querySelectorAll("input[placeholder]")].filte
 }).map((input) => input.placeholder)"""
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("each_browser", sample(BROWSERS, long=["chromium"]), indirect=True, scope="module")
 def test_placeholders_and_peer_names_fit_on_a_desktop(each_browser, running):
     tab = each_browser
@@ -210,6 +213,7 @@ def draw_chart(page, **changes):
     return page.evaluate(CHARTS, {"peers": 3, "value": 30, "fault": None, "skew_ms": 0, "past": False} | changes)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(("peers", "value"), sample(product((1, 3, 9), (0, 1, 4, 17, 4000)), long=[(9, 4), (3, 0)]))
 def test_chart_has_whole_counts_a_time_axis_and_labels_beside_the_data(modules, peers, value):
     chart = draw_chart(modules, peers=peers, value=value, skew_ms=2000)
@@ -222,6 +226,7 @@ def test_chart_has_whole_counts_a_time_axis_and_labels_beside_the_data(modules, 
     assert baselines[-1] <= 118
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("rate", "period_ms"), sample(product((1, 3, 10), (250, 270, 500)), long=[(1, 270), (10, 250)])
 )
@@ -233,6 +238,7 @@ def test_chart_shows_a_steady_rate_at_every_phase(modules, rate, period_ms):
         assert draw_chart(modules, peers=1, samples=samples)["readout"] == f"peer 1: {rate}"
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("change", [{}, {"role": "following"}, {"epoch": 2}, {"age_ms": 0}])
 def test_timings_cover_the_recent_samples_of_one_role_and_epoch(modules, change):
     def build_sample(age_ms, count, duration_ms):
@@ -248,6 +254,7 @@ def test_timings_cover_the_recent_samples_of_one_role_and_epoch(modules, change)
         assert (latency, flush, lag) == ("peer 1: 3.00 / 6.00", "peer 1: 3.00", "peer 1: 6.0")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("fault", "expected"), [("pause", "peer 1: paused"), ("kill", "peer 1: unreachable"), ("remove", "")]
 )
@@ -255,6 +262,7 @@ def test_readouts_name_a_failed_member_without_samples_in_the_time_range(modules
     assert set(draw_chart(modules, fault=fault, skew_ms=90_000)["readouts"]) == {expected}
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("fault", ["pause", "cut"])
 def test_leader_band_ends_before_a_successor_is_elected(modules, fault):
     chart = draw_chart(modules, fault=fault)
@@ -262,6 +270,7 @@ def test_leader_band_ends_before_a_successor_is_elected(modules, fault):
     assert chart["band_end"] == pytest.approx(middle, abs=2)
 
 
+@pytest.mark.daily
 def test_status_omits_what_a_paused_peer_last_reported(modules):
     script = """async () => {
         const model = new (await import("/model/model.js")).Model();
@@ -296,15 +305,18 @@ NO_CONNECTION = r"This page has no connection to peer 3, [^.]*\."
 NOTES = {"proxy": NO_CONNECTION, "java": NO_CONNECTION, "removed": "", "looking": r"(Peer \d has no quorum.*){3}"}
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("situation", NOTES)
 def test_note_claims_only_what_the_page_knows(modules, situation):
     assert re.fullmatch(NOTES[situation], modules.evaluate(NOTE, situation))
 
 
+@pytest.mark.daily
 def test_certificate_problem_is_a_warning(modules):
     assert modules.evaluate("import('/model/words.js').then(({ isWarning }) => isWarning('certificate_problem'))")
 
 
+@pytest.mark.daily
 def test_slow_machine_still_redraws_every_chart(modules):
     script = """async () => {
         const turns = (await import("/views/event_text.js")).inTurns();
@@ -316,6 +328,7 @@ def test_slow_machine_still_redraws_every_chart(modules):
     assert modules.evaluate(script) == [1, 2, 3]
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("past", [False, True])
 def test_old_timestamp_is_clock_skew_when_live_and_an_outdated_sample_in_the_past(modules, past):
     assert ("peer 1: 30" in draw_chart(modules, skew_ms=10_000, past=past)["readout"]) is not past

@@ -38,6 +38,7 @@ def test_page_loads_without_errors_or_external_requests(blank: Watched, running:
     assert blank.problems == []
 
 
+@pytest.mark.daily
 def test_keyboard_navigation_and_control_labels(opened: Watched) -> None:
     page = opened.page
     page.focus("#tab-election")
@@ -54,6 +55,7 @@ def test_keyboard_navigation_and_control_labels(opened: Watched) -> None:
     assert unnamed == []
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("width", sample([360, 1280], long=[360]))
 def test_no_horizontal_overflow(opened: Watched, width: int) -> None:
     opened.page.set_viewport_size({"width": width, "height": 780})
@@ -62,6 +64,7 @@ def test_no_horizontal_overflow(opened: Watched, width: int) -> None:
         assert opened.page.evaluate("document.documentElement.scrollWidth") <= width, tab
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("scheme", sample(["light", "dark"], long=["dark"]))
 def test_theme_follows_preference_and_can_be_toggled(blank: Watched, running: RunningEnsemble, scheme: str) -> None:
     blank.page.emulate_media(color_scheme="dark" if scheme == "dark" else "light")
@@ -116,6 +119,7 @@ def test_paused_peer_is_shown(opened: Watched) -> None:
     opened.page.wait_for_selector(f'.peer[data-peer="{follower}"].serving:not(.gone)')
 
 
+@pytest.mark.daily
 def test_partition_is_shown_and_healed(opened: Watched) -> None:
     page = opened.page
     leader = opened.leader()
@@ -132,6 +136,7 @@ def test_partition_is_shown_and_healed(opened: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{leader}"].serving')
 
 
+@pytest.mark.daily
 def test_timeline_scrubbing_and_recording_playback(opened: Watched, running: RunningEnsemble, tmp_path: Path) -> None:
     page = opened.page
     old = opened.leader()
@@ -197,6 +202,7 @@ def test_invalid_recording_shows_error(opened: Watched, tmp_path: Path) -> None:
     assert opened.leader()
 
 
+@pytest.mark.daily
 def test_chart_readout_follows_cursor(opened: Watched) -> None:
     page = opened.page
     opened.tab("charts")
@@ -207,6 +213,7 @@ def test_chart_readout_follows_cursor(opened: Watched) -> None:
     expect(chart.locator(".readout")).to_contain_text(":", timeout=WITHIN_MS)
 
 
+@pytest.mark.daily
 def test_tasks_tab_shows_every_peer(opened: Watched) -> None:
     opened.tab("tasks")
     for peer in (1, 2, 3):
@@ -245,6 +252,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
         yield running
 
 
+@pytest.mark.daily
 def test_dropped_events_are_refetched(blank: Watched, started: Started) -> None:
     leaky = Leaky(blank)
     page = blank.page
@@ -273,6 +281,7 @@ def test_dropped_events_are_refetched(blank: Watched, started: Started) -> None:
     assert blank.problems == []
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("motion", ["reduce", "no-preference"])
 def test_reduced_motion_disables_animations(blank: Watched, started: Started, motion: str) -> None:
     page = blank.page
@@ -313,6 +322,7 @@ def simulated(tmp_path: Path, blank: Watched) -> Iterator[Watched]:
     assert blank.problems == []
 
 
+@pytest.mark.daily
 def test_live_simulation_shows_leader_failover(simulated: Watched) -> None:
     page = simulated.page
     simulated.tab("election")

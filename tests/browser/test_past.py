@@ -34,6 +34,7 @@ def tree(opened: Watched) -> Watched:
     return opened
 
 
+@pytest.mark.daily
 def test_old_version_can_be_restored(tree: Watched, client: Any) -> None:
     client.create("/limits", b"max = 5")
     client.set("/limits", b"max = 500")
@@ -52,6 +53,7 @@ def test_old_version_can_be_restored(tree: Watched, client: Any) -> None:
     assert client.get("/limits")[0] == b"max = 5"
 
 
+@pytest.mark.daily
 def test_history_shows_clients_of_all_peers(tree: Watched, running: RunningEnsemble) -> None:
     for number, host in enumerate(running.hosts.split(",")):
         client = KazooClient(hosts=host, auth_data=[("digest", f"user{number}:x")])
@@ -68,6 +70,7 @@ def test_history_shows_clients_of_all_peers(tree: Watched, running: RunningEnsem
         expect(entry).to_contain_text(re.compile(rf"by 127\.0\.0\.1:\d+ as digest:user{number}:"))
 
 
+@pytest.mark.daily
 def test_deleted_znode_can_be_restored(tree: Watched, client: Any) -> None:
     client.create("/gone", b"\xff\x00")
     choose(tree, "/gone")
@@ -82,6 +85,7 @@ def test_deleted_znode_can_be_restored(tree: Watched, client: Any) -> None:
     assert client.get("/gone")[0] == b"\xff\x00"
 
 
+@pytest.mark.daily
 def test_an_ephemeral_cannot_be_put_back(tree: Watched, client: Any) -> None:
     client.create("/leader", b"host-a", ephemeral=True)
     choose(tree, "/leader")
@@ -92,6 +96,7 @@ def test_an_ephemeral_cannot_be_put_back(tree: Watched, client: Any) -> None:
     expect(tree.page.locator(".changes button")).to_have_count(0)
 
 
+@pytest.mark.daily
 def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Watched, client: Any, tmp_path) -> None:
     client.create("/it's", b"jobs")
     for _ in range(12):
@@ -111,6 +116,7 @@ def test_a_recursive_delete_is_summarized_and_a_queue_keeps_its_counter(tree: Wa
     expect(page.locator(".past-tree .time")).to_have_attribute("max", "27")  # 28 changes, and no placeholder
 
 
+@pytest.mark.daily
 def test_slider_shows_past_subtree_states(tree: Watched, client: Any) -> None:
     client.create("/park", b"")
     client.create("/park/tree", b"oak")
@@ -132,6 +138,7 @@ def test_slider_shows_past_subtree_states(tree: Watched, client: Any) -> None:
 ANN_ONLY = [make_digest_acl("ann", "secret", all=True)]
 
 
+@pytest.mark.daily
 def test_deleted_subtree_is_restored_as_it_was_before_its_first_deletion(tree: Watched, client: Any) -> None:
     for path in ("/shop", "/shop/a", "/shop/a/b"):
         client.create(path, path.encode())
@@ -153,6 +160,7 @@ def test_deleted_subtree_is_restored_as_it_was_before_its_first_deletion(tree: W
     assert client.get("/shop/a/b")[0] == b"/shop/a/b"
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(("answer", "acl"), [("Keep the current", ANN_ONLY), ("Replace them", OPEN_ACL_UNSAFE)])
 def test_restoring_a_state_asks_whether_to_keep_the_acls(tree: Watched, client: Any, answer: str, acl: Any) -> None:
     path, page = client.create("/asks-", b"good", sequence=True), tree.page
@@ -203,6 +211,7 @@ def test_past_acl_is_put_back_and_a_deleted_secret_does_not_return_open(tree: Wa
     assert (client.get("/key")[0], client.get_acls("/key")[0]) == (b"secret", ANN_ONLY)
 
 
+@pytest.mark.daily
 def test_restoring_a_value_names_an_acl_that_changed_after_the_history_was_read(tree: Watched, client: Any) -> None:
     client.create("/late", b"old")
     client.set("/late", b"new")

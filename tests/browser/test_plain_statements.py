@@ -23,6 +23,7 @@ IS_UNCOVERED = """(it) => {
 }"""
 
 
+@pytest.mark.daily
 def test_new_ensemble_that_waits_for_a_server_has_no_leader(blank, tmp_path):
     page = blank.page
     with Administered(tmp_path) as servers:
@@ -38,6 +39,7 @@ def test_new_ensemble_that_waits_for_a_server_has_no_leader(blank, tmp_path):
         page.screenshot(path=tmp_path / "founding.png")
 
 
+@pytest.mark.daily
 def test_summary_names_the_leader_that_was_cut_off(opened, tmp_path):
     page, leader = opened.page, opened.leader()
     page.click("#cut-leader")
@@ -46,6 +48,7 @@ def test_summary_names_the_leader_that_was_cut_off(opened, tmp_path):
     page.click("#heal")
 
 
+@pytest.mark.daily
 def test_search_finds_text_in_binary_values_and_follows_its_kind(opened, running):
     page = opened.page
     with Client(running.hosts) as client:
@@ -70,6 +73,7 @@ def test_tasks_shows_only_the_peers_of_the_open_recording(opened, tmp_path):
     expect(opened.page.locator(".task-trees .who")).to_have_text(["peer 7"])
 
 
+@pytest.mark.daily
 def test_events_says_that_earlier_sessions_are_missing(opened):
     opened.tab("events")
     expect(opened.page.locator(".view-events")).to_contain_text("record sessions only while a page is open")
@@ -107,6 +111,7 @@ def test_end_of_the_timeline_is_live(opened):
     expect(opened.page.locator("#history output")).to_have_text("now")
 
 
+@pytest.mark.daily
 def test_phone_shows_each_focused_control_of_an_acl(opened, tmp_path):
     page = opened.page
     page.set_viewport_size(PHONE)

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.interop]
 TOKEN = "a-long-enough-token"
 
 
+@pytest.mark.daily
 def test_page_reaches_peers_with_underscores_and_client_certificates(browser, tmp_path):
     ca, ports, ids = Authority(tmp_path), iter(free_ports(8)), (1, 2)
     text = f'[tls]\nkey_file = "{ca.issue("server.pem")}"\ntrust_file = "{ca.file}"\n'

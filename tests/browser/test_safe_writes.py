@@ -110,6 +110,7 @@ def test_refused_name_is_blamed_itself(user):
     expect_write(user.page, '".." is not a valid name')
 
 
+@pytest.mark.daily
 def test_recording_has_no_session(user, client):
     page = user.page
     edit(user, client, "/live")

@@ -39,6 +39,7 @@ def test_isolated_leader_is_not_shown_as_healthy(opened: Watched) -> None:
     expect(news).to_contain_text("No peer reports a problem")
 
 
+@pytest.mark.daily
 def test_onboarding_hints_work_and_can_be_dismissed(opened: Watched) -> None:
     page = opened.page
     old = opened.leader()
@@ -58,6 +59,7 @@ def test_onboarding_hints_work_and_can_be_dismissed(opened: Watched) -> None:
     expect(page.get_by_role("button", name="Follow a write")).to_be_visible()
 
 
+@pytest.mark.daily
 def test_following_a_write_changes_no_existing_znode(opened: Watched, running: RunningEnsemble) -> None:
     with Client(running.hosts) as client:
         paths = [client.create(path, b"mine") for path in ("/hello", "/traced-")]
@@ -71,6 +73,7 @@ def test_following_a_write_changes_no_existing_znode(opened: Watched, running: R
             assert client.exists(paths[-1]).ephemeral_owner
 
 
+@pytest.mark.daily
 def test_page_shows_events_from_before_load(opened: Watched, running: RunningEnsemble, browser: Browser) -> None:
     """This includes the events of a peer that has died since."""
     old = opened.leader()

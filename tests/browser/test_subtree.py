@@ -100,6 +100,7 @@ def test_copy_and_move_subtree(tree: Watched, client: Any) -> None:
     assert held(client, "/shop") == {"": b"open", "/empty": b"", "/empty/lock": b""}, "what the lock needs stays"
 
 
+@pytest.mark.daily
 def test_refused_copy_names_its_cause_and_writes_nothing(tree: Watched, client: Any) -> None:
     client.create("/sealed", acl=[make_acl("world", "anyone", read=True)])
     press(tree, "Copy or move…")
@@ -117,6 +118,7 @@ ADD_UNKNOWN_FIELD = """() => {
 """Makes the page's requests look like those of a later release."""
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("action", ["Copy or move…", "Delete…"])
 def test_peer_that_refuses_a_field_is_offered_no_write(tree: Watched, action: str) -> None:
     tree.page.evaluate(ADD_UNKNOWN_FIELD)
@@ -138,6 +140,7 @@ def exported(tree: Watched) -> bytes:
     return bytes(download.value.path().read_bytes())
 
 
+@pytest.mark.daily
 def test_export_and_import_subtree(tree: Watched, client: Any) -> None:
     page = tree.page
     dialog = page.locator("dialog")
@@ -203,6 +206,7 @@ BAD_FILES = {
 }
 
 
+@pytest.mark.daily
 def test_invalid_import_file_is_rejected_without_writes(tree: Watched, client: Any) -> None:
     dialog = tree.page.locator("dialog")
     for reason, content in BAD_FILES.items():
@@ -213,6 +217,7 @@ def test_invalid_import_file_is_rejected_without_writes(tree: Watched, client: A
     assert held(client, "/shop") == SHOP
 
 
+@pytest.mark.daily
 def test_a_copy_behaves_like_the_original(tree: Watched, client: Any) -> None:
     """Sequence numbers continue, a read-only parent gets its children, and a value at the size limit fits."""
     client.create("/shop/jobs")
@@ -236,6 +241,7 @@ def test_a_copy_behaves_like_the_original(tree: Watched, client: Any) -> None:
             client.set_acls(path, OPEN_ACL_UNSAFE)
 
 
+@pytest.mark.daily
 def test_acl_is_applied_recursively(tree: Watched, client: Any) -> None:
     page = tree.page
     dialog = page.locator("dialog")
@@ -264,6 +270,7 @@ def test_acl_is_applied_recursively(tree: Watched, client: Any) -> None:
         assert client.get_acls(f"/shop{part}")[0] == [make_digest_acl("ann", "secret", all=True)]
 
 
+@pytest.mark.daily
 def test_search_by_value(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/shop/long", b"x" * 5000 + b" The Needle " + b"y" * 5000)
@@ -281,6 +288,7 @@ def test_search_by_value(tree: Watched, client: Any) -> None:
     expect(page.locator(".znode h2")).to_have_text("/shop/long")
 
 
+@pytest.mark.daily
 def test_search_can_be_stopped(tree: Watched) -> None:
     page = tree.page
     page.evaluate(
@@ -304,6 +312,7 @@ def test_search_can_be_stopped(tree: Watched) -> None:
     expect(page.locator(".found li")).to_have_count(1)
 
 
+@pytest.mark.daily
 def test_ephemeral_znodes_are_marked(tree: Watched, client: Any) -> None:
     client.create("/shop/lock", ephemeral=True)
     expect(tree.page.locator('.label[data-path="/shop/lock"] abbr')).to_have_attribute(
@@ -314,6 +323,7 @@ def test_ephemeral_znodes_are_marked(tree: Watched, client: Any) -> None:
     expect(tree.page.locator(".znodes abbr")).to_have_count(1)
 
 
+@pytest.mark.daily
 def test_ensemble_diagram_can_be_hidden_and_shown(tree: Watched) -> None:
     page = tree.page
     stage = page.locator("#stage")

@@ -66,6 +66,7 @@ def test_create_edit_watch_and_delete_znode(tree: Watched, client: Any) -> None:
     assert client.exists("/made") is None
 
 
+@pytest.mark.daily
 def test_znode_deep_links_and_navigation(tree: Watched, client: Any) -> None:
     """A link can be shared, reloaded and reached with Back. Unsaved input is not discarded without confirmation."""
     page = tree.page
@@ -107,6 +108,7 @@ def test_znode_deep_links_and_navigation(tree: Watched, client: Any) -> None:
     client.delete("/config", recursive=True)
 
 
+@pytest.mark.daily
 def test_client_list_links_sessions_and_ephemerals(tree: Watched, client: Any) -> None:
     page = tree.page
     client.create("/mine", ephemeral=True)
@@ -142,6 +144,7 @@ def test_watched_znode_shows_updates(tree: Watched, client: Any) -> None:
     expect(page.locator(".znode")).to_contain_text("is deleted, or never existed")
 
 
+@pytest.mark.daily
 def test_watched_config_znode_shows_the_stored_text(blank: Watched, tmp_path: Path) -> None:
     """With WebSocket links, the server adds lines for Curator to a read with a watch."""
     with RunningEnsemble(tmp_path, "--transport", "ws") as running:
@@ -171,6 +174,7 @@ def test_protected_znode_requires_login(tree: Watched, client: Any) -> None:
     client.delete("/private")
 
 
+@pytest.mark.daily
 def test_session_fails_over_to_another_peer(tree: Watched) -> None:
     page = tree.page
     status = page.locator(".at-session")
@@ -183,6 +187,7 @@ def test_session_fails_over_to_another_peer(tree: Watched) -> None:
     page.wait_for_selector(f'.peer[data-peer="{peer}"].serving')
 
 
+@pytest.mark.daily
 def test_session_leaves_stalled_peer_before_expiry(tree: Watched, client: Any) -> None:
     page = tree.page
     client.add_auth("digest", "ben:secret")

@@ -48,6 +48,7 @@ def test_election_tab_turns_from_a_rejoin_to_the_next_election(opened):
     expect(page.locator("#which option").first).to_have_js_property("selected", True)
 
 
+@pytest.mark.daily
 def test_partition_without_a_quorum_is_described_alike_everywhere(opened):
     page, leader = opened.page, opened.leader()
     page.click("#cut-leader")
@@ -59,6 +60,7 @@ def test_partition_without_a_quorum_is_described_alike_everywhere(opened):
     expect(page.locator('#controls .sides input[value="0"]:checked')).to_have_count(3)
 
 
+@pytest.mark.daily
 def test_untraced_write_is_not_reported_as_missing(blank, running):
     blank.open_ensemble(running.url)
     blank.page.goto(f"{running.url}/peers.json")

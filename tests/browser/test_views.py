@@ -214,6 +214,7 @@ def test_real_election_explanation_matches_cli(opened: Watched, running: Running
     page.wait_for_selector(f'.peer[data-peer="{old}"].serving')
 
 
+@pytest.mark.daily
 def test_kept_connection_is_shown_by_the_page_and_the_command(opened: Watched, running: RunningEnsemble) -> None:
     page, old = opened.page, opened.leader()
     survivor = old % 3 + 1
@@ -259,6 +260,7 @@ def test_sequence_diagram_step_selects_point_in_time(opened: Watched) -> None:
     expect(page.locator(".step.is-picked")).to_have_count(1)
 
 
+@pytest.mark.daily
 def test_previous_and_next_election_navigation(opened: Watched) -> None:
     page = opened.page
     opened.tab("election")
@@ -295,6 +297,7 @@ def test_chart_cursor_is_synchronized(opened: Watched) -> None:
     assert len(set(dashes)) == len(dashes) == 3
 
 
+@pytest.mark.daily
 def test_collapsed_task_tree_stays_collapsed(opened: Watched) -> None:
     page = opened.page
     opened.tab("tasks")

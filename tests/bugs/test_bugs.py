@@ -37,6 +37,7 @@ def test_every_bug_has_a_unique_name_an_edit_and_a_checker():
     assert [name for name, bug in BUGS.items() if not (bug.edits and bug.checkers)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=[getattr(pytest.mark, it) for it in CASES[case][1].marks]) for case in CASES]

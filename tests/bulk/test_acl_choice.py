@@ -39,6 +39,7 @@ def check_access(case, start, tree):
         assert as_in_source or public(node.acl) <= public(tree[parent].acl), f"{path} is more open than its parent"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("shard", sample(range(SHARDS), long=[0]))
 @pytest.mark.parametrize("acls", [None, "keep"])

@@ -51,6 +51,7 @@ def test_missing_submodule_is_refused(scene, top, tmp_path, leftover):
     check_refusal(scene, top, tmp_path / "job/config", "git submodule update")
 
 
+@pytest.mark.sampled(2)
 @needs_git
 @pytest.mark.parametrize(
     ("patterns", "option"),
@@ -92,6 +93,7 @@ IGNORED = {
 }
 
 
+@pytest.mark.slow
 @needs_git
 @pytest.mark.parametrize("name", IGNORED.values(), ids=IGNORED)
 def test_ignored_file_is_refused(scene, top, tmp_path, monkeypatch, name):
@@ -298,6 +300,7 @@ def test_deploy_with_exclusions_offers_only_the_preview_of_an_undo(scene, top, t
     assert "--go" not in result.stdout
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["x", "x/child", "only/x"])
 def test_excluded_path_is_neither_written_nor_pruned_nor_compared(scene, tmp_path, name):
@@ -320,6 +323,8 @@ def test_excluded_path_is_neither_written_nor_pruned_nor_compared(scene, tmp_pat
             expect(scene.run("diff", top, f"file:{folder}", "--at", "now", "--exclude", "x"))
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("count", "size", "options", "says"),
     [

@@ -82,6 +82,7 @@ async def lack_past(*_):
     return None
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("read", [export, copy, copy_on_page])
 @pytest.mark.parametrize("with_lock", [False, True])
@@ -95,6 +96,7 @@ def test_result_has_whole_transactions(scene, top, interfere, monkeypatch, read,
     assert found[PAIR[0]] == found[PAIR[1]]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["export", "copy"])
 def test_changed_values_are_refused_unless_allowed(scene, top, interfere, monkeypatch, tmp_path, command):
@@ -160,6 +162,7 @@ def test_quiet_subtree_is_read_once(scene, top, monkeypatch):
     assert export(scene, top)[PAIR[0]] == "0"
 
 
+@pytest.mark.slow
 def test_multi_read_above_the_request_limit_is_not_sent(scene, top, interfere, monkeypatch):
     async def add_names(client):
         for number in range(10):
@@ -172,7 +175,7 @@ def test_multi_read_above_the_request_limit_is_not_sent(scene, top, interfere, m
     assert found[PAIR[0]] == found[PAIR[1]]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("pinned_bytes", [2000, 100])
 def test_result_without_a_warning_is_a_past_state(scene, monkeypatch, pinned_bytes):
     """Random transactions of sets, creates and deletes run between the reader's requests."""

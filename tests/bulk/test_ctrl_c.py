@@ -49,6 +49,7 @@ def interrupting_at(number):
         signal.signal(signal.SIGINT, previous)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("command", sample(COMMANDS, long=["acl", "export"]))
 def test_ctrl_c_within_a_task_group(scene, command):
     top = scene.new_path()

@@ -54,13 +54,13 @@ def check_round_trip(run, client, top, folder):
     expect(run("deploy", folder, top, "--prune"), says="change nothing")
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_round_trip_is_exact(scene, top, tmp_path):
     with Client(scene.hosts) as client:
         check_round_trip(scene.run, client, top, tmp_path / "config")
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_commands_work_on_zookeeper(tmp_path):
     if missing := java_missing():
         pytest.skip(missing)
@@ -118,6 +118,7 @@ BAD_DIRECTORIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", BAD_DIRECTORIES)
 def test_bad_directory_is_refused_before_any_write(scene, top, tmp_path, problem):
     BAD_DIRECTORIES[problem](folder := fill(tmp_path / "config", {"good": b"value"}))
@@ -131,7 +132,7 @@ def test_link_within_the_directory_is_followed(scene, top, tmp_path):
     assert values(scene, top)["/c/b"] == b"value"
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_request_limit_is_exact_and_steps_exceed_it(scene, top, tmp_path):
     expect(scene.run("deploy", fill(tmp_path, {"a": b"", "b": b""}), top))
     # The multi has 17 bytes of its own, a set 21, and a create with an open ACL 48. The top is set too.
@@ -166,6 +167,7 @@ def test_prune_and_diff_leave_an_idle_lock_alone(scene, top, tmp_path):
         expect(scene.run("diff", f"file:{tmp_path}", top), says="not compared")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("checks_fit", [True, False])
 @pytest.mark.parametrize("name", ["b", "new"])
 def test_concurrent_deploys_do_not_mix(scene, top, tmp_path, monkeypatch, checks_fit, name):
@@ -192,6 +194,7 @@ def test_deploy_needs_no_permission_to_write_an_unchanged_top(scene, top, tmp_pa
     expect(scene.run("deploy", fill(tmp_path, {"a": b"new"}), top))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("is_applied", "rewritten", "code", "says"),
     [
@@ -292,7 +295,7 @@ def test_acls_are_compared_on_request_and_hidden_znodes_are_not_equal(scene, top
     expect(scene.run("export", top, "--at", "now"), 6)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("chroot", ["", "/tenant"])
 def test_all_sources_agree(tmp_path, monkeypatch, chroot):
     monkeypatch.chdir(tmp_path)

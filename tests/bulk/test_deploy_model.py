@@ -140,6 +140,7 @@ def check_deploy(case, **options):
     return True
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("shard", sample(range(SHARDS), long=[0]))
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -164,6 +165,7 @@ def check_diff(case):
     return expected in (0, 9)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("shard", sample(range(SHARDS), long=[0]))
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_diff(size, shard):
@@ -212,6 +214,7 @@ def list_originals(size):
     return list({repr((case.znodes, case.caller)): case for case in cases}.values())
 
 
+@pytest.mark.daily
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("shard", sample(range(SHARDS // 2), long=[0]))
 @pytest.mark.parametrize("move", [False, True])

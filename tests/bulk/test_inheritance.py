@@ -47,6 +47,7 @@ def list_new_acls(scene, top):
     return [acl for path, (_, acl, _) in scene.state(top).items() if path]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["create", "create -p", "chroot", "prompt", "deploy"])
 @pytest.mark.parametrize("name", PARENTS)
 def test_new_znodes_get_the_inherited_acl_or_are_refused(scene, login, tmp_path, name, command):

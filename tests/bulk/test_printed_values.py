@@ -17,6 +17,7 @@ pytestmark = pytest.mark.realtime
 ACLS = {"open": OPEN, "published": PUBLISHED, "private": PRIVATE}
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["created", "changed", "deleted"])
 @pytest.mark.parametrize(("parent", "own"), list(product(ACLS, repeat=2)))
@@ -61,6 +62,7 @@ def test_value_behind_a_login_is_printed_only_on_request(scene, tmp_path, login)
         assert ("value-" in output, "--show-values" in output) == (is_shown, not is_shown)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("later", ["kept", "deleted", "replaced"])
 @pytest.mark.parametrize("is_restricted", [False, True])
 def test_past_value_is_hidden_if_it_was_restricted_since(scene, tmp_path, is_restricted, later):

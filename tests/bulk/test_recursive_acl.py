@@ -108,6 +108,7 @@ def at_each_write(new_subtree, acl, **interference):
         yield tree, result
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("acl", ACLS.values(), ids=ACLS)
 def test_dry_run_lists_what_the_run_then_changes(new_subtree, acl):
     tree = new_subtree()
@@ -142,6 +143,7 @@ def test_reader_is_added_and_removed_without_changing_other_entries(new_subtree,
     assert result[:2] == (0, f"world:anyone:rca\n{reader}\n")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("options", [[], ["--recursive"]])
 def test_edit_keeps_a_concurrent_change(new_subtree, options):
     tree, path = new_subtree(), "/empty"
@@ -162,6 +164,7 @@ def test_edit_reports_a_znode_that_is_recreated_just_before_its_write(new_subtre
     assert (code, "created again" in message) == (7, True)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize(
     ("words", "warns"),
     [
@@ -215,6 +218,7 @@ def test_finished_subtree_needs_no_write(new_subtree):
 EFFECTS = sample(ACLS, long=["locks out"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_repeating_finishes_an_interrupted_run(new_subtree, effect):
     acl = ACLS[effect]
@@ -228,6 +232,7 @@ def test_repeating_finishes_an_interrupted_run(new_subtree, effect):
         assert tree.differing(acl) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_lost_reply_is_no_failure(new_subtree, effect):
     for tree, result in at_each_write(new_subtree, ACLS[effect], error=RequestFailed(Code.CONNECTIONLOSS)):
@@ -271,6 +276,7 @@ def test_run_without_the_login_does_not_resume_an_interrupted_run(new_subtree, a
     assert (code, f"skipping {tree.top}/a: you may not read it" in output) == (6, True)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("path", ["", "/a"], ids=["top", "parent"])
 def test_acl_that_was_restricted_after_the_plan_is_never_opened_again(new_subtree, as_bob, monkeypatch, path):
     tree, set_acl, apply_acl, written = new_subtree(), Client.set_acl, recursive_acl.apply_acl, []
@@ -296,6 +302,7 @@ def create_znodes(tree):
     tree.owner.create(f"{tree.top}/b/ephemeral", parents=True)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("effect", ACLS)
 def test_znodes_that_are_created_during_the_run_are_changed(new_subtree, effect):
     tree = new_subtree()
@@ -304,6 +311,7 @@ def test_znodes_that_are_created_during_the_run_are_changed(new_subtree, effect)
     assert (result[0], tree.differing(ACLS[effect])) == (0, []), result
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_deleted_znodes_are_no_failure(new_subtree, effect):
     def delete(tree):
@@ -324,6 +332,7 @@ def test_first_child_that_the_new_acl_hides_is_reported(new_subtree):
 FOREIGN = {"unreadable": [BOB], "readable": [BOB, "world:anyone:r"]}
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("effect", "foreign", "interrupted"), sample(product(ACLS, FOREIGN, (False, True)), quick=4))
 def test_foreign_znode_is_named_and_the_others_are_changed(new_subtree, effect, foreign, interrupted):
     tree, acl = new_subtree(), ACLS[effect]
@@ -345,6 +354,7 @@ def test_root_includes_everything_but_the_servers_znodes(place):
     assert not [path for path in paths if path.startswith("/zookeeper")]
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [

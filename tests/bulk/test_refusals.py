@@ -42,6 +42,8 @@ def top(scene):
     return path
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("last", "limits", "code", "cause"),
     [
@@ -68,6 +70,8 @@ def test_import_refuses_an_obstacle_at_its_end_before_the_first_write(scene, top
     assert re.search(cause, result.stderr), result.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("count", "value"), [(3, "a"), (9, "a" * 5000)], ids=["quota", "request"])
 def test_create_leaves_no_parents_if_the_znode_does_not_fit(scene, top, count, value):
     scene.run("quota", top, "--hard", "--count", count)
@@ -123,6 +127,7 @@ def test_quota_applies_through_a_chroot(scene, top):
     assert (result.exit_code, list(scene.state(top))) == (1, [""])
 
 
+@pytest.mark.daily
 def test_import_restores_a_sequence_counter_exactly(scene, top):
     assert scene.import_(f"{top}/ids", [{"path": "", "acl": ALL, "sequence": 300}]).exit_code == 0
     assert scene.run("create", "-s", f"{top}/ids/").stdout == f"{top}/ids/0000000300\n"
@@ -166,6 +171,7 @@ def test_recursive_delete_ends_although_a_client_keeps_creating(scene, top, monk
     assert list(scene.state(top)) == ["", "/new-0000000003"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["files", "admin port"])
 @pytest.mark.parametrize("change", ["none", "password", "opened"])
@@ -225,6 +231,7 @@ def test_move_keeps_a_value_that_changes_meanwhile_and_then_resumes(scene, top):
     assert {path: each[0] for path, each in scene.state(top).items()} == {"": b"", "/new": b"", "/new/a": b"second"}
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("command", ["copy", "move"])
 @pytest.mark.parametrize("write", ["value", "top", "acl", "recreation", "ephemeral"])
 def test_resumed_copy_keeps_what_a_client_has_written_at_the_target(scene, top, command, write):
@@ -373,6 +380,7 @@ def test_acl_that_no_login_can_match_is_refused(scene, top, secret):
     assert scene.run("acl", top, f"digest:{digest_id(b'ann:secret')}:cdrwa").exit_code == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("command", ["ls", "tree"])
 @pytest.mark.slow
 def test_past_listing_with_hidden_znodes_is_not_a_success(scene, top, command):

@@ -59,6 +59,7 @@ def test_subjects_that_the_servers_form_are_accepted():
         assert parse_typed_acl([f"x509:{subject}:r,world:anyone:r"])[0] == Acl(1, "x509", subject)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", MISTAKES)
 def test_mistyped_acl_changes_nothing(scene, text):
     path = scene.new_path()

@@ -32,8 +32,8 @@ def test_plain_port_is_reported_only_if_the_file_has_only_tls(tmp_path, schemes)
     assert bool(warning) == (schemes == ("tls",))
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 def test_plain_port_from_a_reconfiguration_is_reported_until_it_is_removed(tmp_path):
     ca, (secure, quorum, election), (plain,) = Authority(tmp_path), port_tables((1, 2), 3), free_ports(1)
     text = "[ensemble]\nreconfig_enabled = true\n[auth]\nskip_acl = true\n"

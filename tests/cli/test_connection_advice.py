@@ -49,6 +49,7 @@ def reply_in_plain_text(connection):
     connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("handle", [close, reset, reply_in_plain_text])
 @pytest.mark.parametrize("command", ["ls / --wait 0.7", "status"])
 def test_tls_at_a_plain_port_is_named_however_the_port_reacts(tmp_path, command, handle):
@@ -62,6 +63,7 @@ def test_tls_at_a_plain_port_is_named_however_the_port_reacts(tmp_path, command,
     assert command == "status" or "trioquorum serve" not in text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("host", ["quorum.test", "TLS.test"])
 def test_host_name_does_not_change_the_advice(monkeypatch, host):
     real, hosts = socket.getaddrinfo, ",".join(f"{host}:{port}" for port in free_ports(2))

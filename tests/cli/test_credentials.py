@@ -144,6 +144,7 @@ def test_commands_connect_with_a_separate_key(server, command):
     assert (code, errors) == (0, "")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("mistake", ["no key", "other key", "swapped", "no certificate", "key as CA"])
 def test_unusable_tls_files_are_named(server, mistake):
     certificate, key = split(server.ca.issue("one.pem"))
@@ -170,6 +171,7 @@ REFUSALS = [
 ]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("command", "fault", "target"), sample(REFUSALS, long=6))
 def test_refused_certificate_is_named(server, command, fault, target):
     hosts, admin = ["-E", server.tls_host], ["--admin", server.admin]
@@ -189,6 +191,7 @@ def test_refused_login_is_named(server, tmp_path, command):
     assert (bool(code), "--auth-file" in errors, WRONG_CAUSE.search(errors)) == (True, True, None), errors
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.skipif(sys.platform == "win32", reason="not applicable: Windows has no /dev/stdin")
 @pytest.mark.parametrize("command", sample(["get /piped", "history /piped", "lock /j -- true"], long=2))
 def test_auth_file_may_be_a_pipe(server, command):
@@ -225,7 +228,7 @@ def holder_and_standby(server, *options, hosts=None):
         yield holder, standby
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_lock_reports_a_refused_certificate_and_recovers_after_its_renewal(server):
     with (
         SilenceableRelay(server.tls_port) as relay,
@@ -241,7 +244,7 @@ def test_lock_reports_a_refused_certificate_and_recovers_after_its_renewal(serve
         assert finish(standby) == (0, "took over\n", "")
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_lock_reports_a_login_that_is_refused_after_a_reconnect(tmp_path):
     (tmp_path / "login").write_text("sasl:user:old-password")
     with serving(tmp_path) as server, holder_and_standby(server, "--auth-file", tmp_path / "login") as wrappers:
@@ -251,6 +254,7 @@ def test_lock_reports_a_login_that_is_refused_after_a_reconnect(tmp_path):
             assert "authentication failed" in each.stderr.read()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("command", ["watch", "top"])
 def test_live_view_recovers_after_a_renewal_and_ends_quietly_on_ctrl_c(server, command):

@@ -115,6 +115,7 @@ COMMANDS = {
 """Command lines, and the kinds of the directory ``d`` that they accept."""
 
 
+@pytest.mark.sampled(18)
 @pytest.mark.slow
 @pytest.mark.parametrize("plain", ["none", "oldest", "newest"])
 @pytest.mark.parametrize(
@@ -367,6 +368,7 @@ def test_server_warns_of_foreign_snapshots_without_a_log(build, monkeypatch, kep
     assert any("no log found" in line for line in lines) == warns
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("target", [".", "../link", "../empty"])
 @pytest.mark.parametrize("leftover", [None, "lost+found/file", ".partial/snapshot.0"])
 def test_backup_fills_an_existing_directory_without_replacing_it(build, monkeypatch, target, leftover):

@@ -176,6 +176,7 @@ def pem_of_java_stores(folder: Path, kind: str) -> dict[str, str]:
     return {name: str(folder / name) for name in texts}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("distribution", "kind"),

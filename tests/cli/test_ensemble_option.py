@@ -92,6 +92,8 @@ def test_help_and_aliases(words, shown):
     assert (result.exit_code, shown in result.stdout) == (0, True)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["hosts", "zoo.cfg", "peers.toml", "admin"])
 def test_any_name_leads_to_both_the_client_port_and_the_admin_port(server, name):
     value = server.hosts if name == "hosts" else str(server.folder / name)
@@ -104,6 +106,7 @@ def test_any_name_leads_to_both_the_client_port_and_the_admin_port(server, name)
     assert run("status", *(options or ["-E", value])).exit_code == 0
 
 
+@pytest.mark.slow
 def test_history_with_admin_option_suggests_an_undo_in_the_chroot_of_the_environment(server):
     env = {"TRIOQUORUM_ENSEMBLE": f"{server.hosts}/jail"}
     server.client.create("/twin/59", makepath=True)
@@ -115,7 +118,7 @@ def test_history_with_admin_option_suggests_an_undo_in_the_chroot_of_the_environ
     assert (server.client.get_children("/twin"), server.client.get_children("/jail/twin")) == (["59"], [])
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_a_named_ensemble_never_gets_its_past_from_another(server, tmp_path, monkeypatch):
     monkeypatch.setattr(connection, "DEFAULT_ADMIN", server.admin)
     with Server(tmp_path, "127.0.0.1:0") as production:

@@ -41,6 +41,7 @@ def command_lines(parameters, rng, combinations):
         yield [word for part in rng.sample(parts, len(parts)) for word in part]
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(commands.FAST_COMMANDS))
 @pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.nightly)])

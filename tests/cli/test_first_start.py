@@ -42,6 +42,7 @@ def write_config(directory, kind, sid, ports, line):
     return ["--peers", file, "--id", str(sid), "--data-dir", directory / "data"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", LINES)
 def test_two_of_three_wait_until_the_advised_line_is_added(kind, tmp_path):
     reserved = [[ReservedPort() for _ in range(3)] for _ in range(3)]

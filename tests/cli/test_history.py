@@ -66,6 +66,7 @@ async def scribble(client: Client, rng: Random, top: str) -> None:
             await client.delete(path, recursive=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_undo_restores_subtree_and_is_reversible(server: tuple[str, Path], seed: int) -> None:

@@ -31,6 +31,7 @@ def test_report_from_an_https_port_sends_no_token_to_plain_ports(tmp_path):
     assert (secure.exit_code, secure.stderr.count("--admin URL specifies one")) == (3, 2), secure.output
 
 
+@pytest.mark.daily
 def test_https_admin_port_beside_a_plain_client_port(tmp_path):
     ca = Authority(tmp_path)
     with Ensemble(tmp_path) as ensemble:

@@ -77,7 +77,7 @@ class ReportingEnsemble(Ensemble):
         return ["-c", REPORT_AT_EXIT + REPORT_IMPORTS + MAIN]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
     with ReportingEnsemble(tmp_path).start() as ensemble:
         ensemble.wait_serving()  # Two peers can elect a leader while the third is still importing.
@@ -96,7 +96,7 @@ def test_served_peers_and_ls_import_only_what_they_use(tmp_path):
         assert loaded(ensemble.log(i).read_text(), [*NOT_IN_A_PLAIN_PEER, "anyio", "trioquorum.client"]) == []
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_peers_with_websocket_links_import_nothing_while_they_run(tmp_path):
     with ReportingEnsemble(tmp_path, scheme="ws").start() as ensemble:
         ensemble.wait_serving()
@@ -117,10 +117,12 @@ def test_forbidden_modules_exist():
     assert find_missing_modules([*NOT_IN_A_PLAIN_PEER, *NOT_IN_LS]) == []
 
 
+@pytest.mark.slow
 def test_help_imports_no_properties_parser():
     assert loaded(run(MAIN, "--help"), XML) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("peer", ["Server(sys.argv[1])", "cluster(sys.argv[2], sys.argv[2:], sys.argv[1])"])
 @pytest.mark.slow
 def test_embedded_peer_imports_only_what_it_uses(peer, tmp_path):

@@ -55,6 +55,7 @@ def test_set_without_value_or_input_keeps_the_value(hosts):
     assert run(hosts, "get", "/a").stdout == "kept"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("words", [[], ["-"], ["--file", "/dev/stdin"]], ids=str)
 @pytest.mark.slow
 def test_set_refuses_an_empty_pipe(hosts, words):

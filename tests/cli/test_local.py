@@ -277,6 +277,7 @@ def test_run_passes_trailing_options_to_command() -> None:
     assert run("echo", "--peers", "3").stdout == "--peers 3\n"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
@@ -299,6 +300,7 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP", "SIGPIPE", "SIGKILL"])
 def test_run_leaves_signal_to_command_and_stops_server(name: str) -> None:

@@ -64,6 +64,7 @@ def test_standalone_server_has_no_members():
         assert members(zookeeper).stdout == "a standalone server; it has no members\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code", "cause"),
     [

@@ -70,6 +70,7 @@ def test_every_command_with_an_ensemble_option_is_covered():
     assert contacting == REPORTS.keys() | OTHERS.keys() | OWN_PROCESS.keys() | UNTIL_INTERRUPTED
 
 
+@pytest.mark.daily
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("fault", sample(["stopped", "silent", "refusing"], long=["stopped", "refusing"]))
 def test_missing_member_is_named(fault, tmp_path):

@@ -66,8 +66,8 @@ def test_connect_string_of_another_kind_is_refused(servers, advice):
         ConnectionOptions(ensemble=servers).client()
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 def test_http_url_may_name_a_client_port_but_not_an_admin_port(run, tmp_path):
     client, admin = free_ports(2)
     with ServerGroup({1: Server(tmp_path / "log", client)}) as group:
@@ -98,6 +98,7 @@ def test_help_names_a_first_step(run):
     assert "To begin, start one server with `trioquorum serve`" in " ".join(run("--help").output.split())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 @pytest.mark.parametrize("command", ["ls / --wait 0.1", "status"])
 def test_unreachable_server_suggests_serve_and_ensemble(run, command):

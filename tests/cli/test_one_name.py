@@ -175,6 +175,7 @@ IN_CI = [
 ]
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize(("ensemble", "fault", "command"), sample(CASES, long=IN_CI), indirect=["ensemble"])
 def test_command_works_with_one_name(ensemble, fault, command, monkeypatch, tmp_path):
     ensemble.wait_serving()
@@ -207,6 +208,7 @@ def test_command_works_with_one_name(ensemble, fault, command, monkeypatch, tmp_
             assert (result.exit_code, expected in result.stdout) == (DEGRADED * is_degraded, True), result.output
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["rotating", "frozen"])
 @pytest.mark.parametrize("ensemble", ["plain", "tls"], indirect=True)
@@ -232,6 +234,7 @@ def test_status_has_one_row_for_each_server_behind_a_load_balancer(ensemble, mon
         assert [(peer["id"], peer["role"]) for peer in status["peers"]] == [(peer, ensemble.mode(peer)) for peer in IPS]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "tried"), [("{0}", [1, 2, 3]), ("{0},127.0.0.14:{1}", [1])], ids=["only", "listed"])
 def test_error_names_only_the_addresses_that_were_tried(monkeypatch, hosts, tried):

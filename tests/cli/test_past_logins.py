@@ -70,6 +70,7 @@ def secured(request, tmp_path_factory):
         yield SimpleNamespace(ensemble=ensemble, run=run, required=required, zxid=zxid, data_dir=str(data_dir))
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("login", LOGINS)
 def test_admin_port_accepts_the_same_logins_as_get(secured, login):
     expected = (0, True) if login in READERS[secured.required] else (6, False)
@@ -79,6 +80,7 @@ def test_admin_port_accepts_the_same_logins_as_get(secured, login):
         assert (result.exit_code, "before" in result.output) == expected, (command, result.output)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("login", ["none", "digest", "superuser"])
 def test_data_directory_needs_only_the_login_for_a_session(secured, login):
     is_admitted = not secured.required or LOGINS[login].startswith(secured.required)
@@ -87,6 +89,7 @@ def test_data_directory_needs_only_the_login_for_a_session(secured, login):
         assert ("before" if is_admitted else "require authentication") in result.output
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("secured", [""], indirect=True)
 def test_error_messages_name_the_cause(secured, tmp_path):
     assert "check the user name and password" in secured.run("wrong password", "get", "/hello").stderr
@@ -99,6 +102,7 @@ def test_error_messages_name_the_cause(secured, tmp_path):
     assert secured.run("sasl", "undo", "/hello", "--at", "10m ago").stderr.count("the past is known from") == 1
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("scheme", ["Kerberos", "gssapi", "SASL", "# a comment"])
 @pytest.mark.parametrize("command", [["get", "/hello"], ["lock", "/lock", "--", "true"]])
 def test_unknown_scheme_is_named_instead_of_the_password(secured, tmp_path, command, scheme):

@@ -36,7 +36,7 @@ def test_every_command_runs_or_points_to_the_shell(scene):
     assert (listed & COMMANDS, listed >= {"login", "whoami", "sync"}) == (set(names), True)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_commands_inherit_the_ensemble(scene):
     result = prompt(scene, "status", "sessions", "history /zookeeper", "ls /zookeeper/quota --at now", "top --json")
     assert (result.exit_code, "quorum: yes" in result.stdout) == (0, True), result.output

@@ -106,6 +106,7 @@ def site(place):
         yield Site(place.hosts, stack)
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 @pytest.mark.parametrize("names", ["kazoo", "curator"])
 def test_our_recipes_show_their_holders_and_waiters(site, names):
@@ -132,6 +133,7 @@ def test_our_recipes_show_their_holders_and_waiters(site, names):
     assert re.match(rf"/app/lock \(lock\)\n  holder  a  {holder['client']}  since 20.* UTC  {holder['znode']}\n", text)
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_recipes_of_kazoo_are_shown_and_other_ephemerals_are_not(site):
     kazoo = site.connect_kazoo()
@@ -153,6 +155,7 @@ def test_recipes_of_kazoo_are_shown_and_other_ephemerals_are_not(site):
     }
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_partition_shows_its_members_and_the_owner_of_each_item(site):
     items = [uuid4().hex, "eu/west"]
@@ -241,6 +244,7 @@ def test_schedules_names_each_problem(site):
     assert site.read("schedules", "/schedule", code=3)[0]["problems"].keys() == {"unreadable"}
 
 
+@pytest.mark.sampled(2)
 @on_one_server
 @pytest.mark.parametrize("option", ["--discard", "--put-back"])
 def test_child_named_dead_does_not_make_a_queue(site, option):
@@ -315,6 +319,7 @@ def test_queue_shows_each_state(site):
     assert re.search(r"\n  0 +\d+ s +1 +first +ValueError: broken\n", text)
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_json_lists_all_running_and_dead_jobs(site):
     count = LISTED_MAX + 1
@@ -326,6 +331,7 @@ def test_json_lists_all_running_and_dead_jobs(site):
     assert [it["state"] for it in site.read("queue", "/jobs")[1:]] == ["running"] * count + ["dead"] * count
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_dead_letters_are_put_back_and_discarded(site):
     queue = site.bury(*(b"job\n%d" % number for number in range(6)))

@@ -136,6 +136,7 @@ async def test_shutdown_timeout_forces_exit(
     assert capsys.readouterr().err == "trioquorum: did not stop in time; exiting anyway\n"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize(

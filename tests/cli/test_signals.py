@@ -37,6 +37,7 @@ def ending(module: str, number: signal.Signals, *words: str) -> tuple[int, str]:
     return ran.returncode, ran.stdout + ran.stderr
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 @pytest.mark.parametrize("module", ["trioquorum.cli.commands", "trio", "trioquorum.server.peer.run"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -54,6 +55,7 @@ def test_interrupted_command_exits_without_traceback() -> None:
     assert (code, said) == (130, "trioquorum: interrupted\n")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_interrupted_campaign_returns_partial_summary(jobs: int) -> None:

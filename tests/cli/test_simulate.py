@@ -61,8 +61,8 @@ def test_trace_is_chronological() -> None:
     assert times == sorted(times)
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 def test_seeds_run_in_parallel_processes() -> None:
     found = subprocess.run(
         [sys.executable, "-m", "trioquorum", "simulate", "--seed", "1", "--seeds", "3", "--jobs", "2", *FAST],
@@ -81,7 +81,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Register, "check", check)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.usefixtures("broken")
 def test_failure_report_includes_reproduction_commands(tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
@@ -270,9 +270,8 @@ async def test_live_peer_restart_failure_keeps_others_running(tmp_path: Path) ->
         assert await run.stop() == 0
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
-@pytest.mark.slow
 async def test_live_simulation_exits_if_port_is_in_use(tmp_path: Path) -> None:
     async with live(tmp_path, "--peers", "1") as run:
         port = int(run.hosts.rpartition(":")[2])

@@ -63,6 +63,7 @@ def terminal(place, tmp_path):
         terminal.tmux("kill-server")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("place", sample(KINDS, long=["three"]), indirect=True)
 def test_znode_commands_in_real_terminal(terminal):
     terminal.type("trioquorum create / && trioquorum create /a \"$(printf 'x\\033[31my')\"")
@@ -85,6 +86,7 @@ def test_znode_commands_in_real_terminal(terminal):
     terminal.until("code 0")
 
 
+@pytest.mark.sampled(1)
 def test_help_fits_80_columns_without_truncation(terminal):
     terminal.type("clear; trioquorum --help | tail -n +9 | head -42")
     screen = terminal.until("  tasks")

@@ -38,6 +38,7 @@ def run(scene, environment, *words, last=()):
     return CliRunner().invoke(app, [*words, *admin, *last], env={"TRIOQUORUM_ENSEMBLE": environment})
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("words", PAST, ids=" ".join)
 def test_past_uses_the_chroot_of_the_environment_only_in_its_own_ensemble(scene, foreign, words):
@@ -63,6 +64,7 @@ def test_admin_option_overrides_an_environment_without_a_chroot(scene, foreign):
     assert run(scene, foreign, "prompt").exit_code == 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["explain", "tasks", "top"])
 def test_report_names_an_admin_port_of_another_ensemble(scene, foreign, name):
     assert run(scene, None, name, "-E", scene.hosts).exit_code == 0

@@ -28,6 +28,7 @@ def ask(place, request):
     return ask
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 def test_value_round_trip_is_binary_safe(ask):
     large = bytes(range(256)) * 3906
@@ -46,6 +47,7 @@ def test_value_round_trip_is_binary_safe(ask):
     assert ask("tree", "/a", "--data").stdout == "/a  wörter\n"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_create_list_and_delete_tree(ask):
     assert ask("create", "-p", "/a/b/c", "1").exit_code == 0
@@ -106,6 +108,7 @@ def test_errors_have_message_and_exit_code(ask, words, code, said):
     assert found.stderr.count("\n") == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 def test_import_probes_permissions_acls_and_sizes_on_every_kind_of_server(ask):
     def load(*nodes, overwrite=False):
@@ -197,6 +200,7 @@ def test_control_characters_are_escaped():
     assert znodes.format_brief(b"\x1b" * 300) == "\\x1b" * 15 + "… (300 bytes)"
 
 
+@pytest.mark.sampled(2)
 def test_export_and_import_exit_with_0_only_if_types_are_known_or_waived(ask):
     is_known = "trioquorum" in ask("status", "--json").stdout
     nodes = [{"path": "", "acl": ["world:anyone:cdrwa"], "kind": "container"}]

@@ -117,6 +117,7 @@ def check_transaction(nodes):
     return number
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("noise", "shared", "seed"), sample(list(product(NOISES, SHARED, range(5))), long=12))
 def test_transactions_stay_whole_beside_writers(noise, shared, seed):

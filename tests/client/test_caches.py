@@ -50,6 +50,7 @@ async def become_equal(client, tree, path="/t"):
     assert {each: node.data for each, node in tree.nodes.items()} == wanted
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_tree_cache_converges_across_leader_crashes(seed):
@@ -74,6 +75,7 @@ def test_tree_cache_converges_across_leader_crashes(seed):
     simulated_with_clients(seed, scene)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 def test_cache_survives_session_expiry(backend, place):
     async def scene(client: Client) -> None:
@@ -109,6 +111,7 @@ async def test_cache_reads_its_tree_once_after_an_outage(outage_s, autojump_cloc
                 assert traffic.ops.count(Op.GET_DATA) <= len(tree.nodes) + 1
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 def test_session_bound_cache_fails_on_expiry(backend, place):
     async def scene(client: Client) -> None:
@@ -122,6 +125,7 @@ def test_session_bound_cache_fails_on_expiry(backend, place):
     assert failed.value.code is Code.SESSIONEXPIRED
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 def test_cache_of_missing_path_tracks_creation(backend, place):
     async def scene(client: Client) -> None:

@@ -54,6 +54,7 @@ async def wait_disconnected(client):
         await anyio.sleep(0.01)
 
 
+@pytest.mark.sampled(3)
 @on_both_backends
 @pytest.mark.parametrize("slots", [1, 7, 1000])
 @pytest.mark.parametrize("expires", [False, True])
@@ -168,6 +169,7 @@ def test_waiting_read_returns_before_its_watcher_is_called(backend, monkeypatch,
     assert seen == {path: ["reply", "event"] for path in PATHS}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("through", ["holder", "other"])
 @pytest.mark.parametrize("is_shielded", [False, True])
 async def test_waiting_call_is_not_sent_under_a_lost_lock(autojump_clock, through, is_shielded):
@@ -235,6 +237,7 @@ async def test_calls_that_wait_under_a_lock_precede_its_release(waits_for, is_ba
         assert (value.version, value.mzxid < parent.pzxid) == (20, True)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("calls", "slots"), sample([(500, 10), (50_000, session.REQUESTS_INFLIGHT_MAX)], quick=[(500, 10)])
 )

@@ -76,6 +76,7 @@ def test_create_with_parents_and_recursive_delete(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.sampled(3)
 def test_multi_and_multi_read(backend, place):
     async def scene(client: Client) -> None:
         made = await client.transaction().create("/a", b"1").create("/a/b-", sequence=True).check("/a", 0).commit()
@@ -112,6 +113,7 @@ def test_acls_and_authentication(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.sampled(3)
 def test_watch_event_paths_are_relative_to_chroot(backend, place):
     async def scene(client: Client) -> None:
         once, always, below, others = [], [], [], []
@@ -137,6 +139,7 @@ def test_watch_event_paths_are_relative_to_chroot(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.sampled(3)
 def test_remove_data_and_child_watches(backend, place):
     async def scene(client: Client) -> None:
         notifications = []
@@ -170,6 +173,7 @@ def test_paths_cannot_escape_chroot(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.sampled(3)
 def test_listener_receives_state_changes(backend, place):
     heard = []
 

@@ -47,6 +47,7 @@ def logged_errors(caplog):
     return [each for each in caplog.records if each.levelno == logging.ERROR]
 
 
+@pytest.mark.sampled(3)
 @realtime
 def test_run_continues_and_the_letters_can_be_put_back_and_discarded(backend, place, caplog):
     async def scene(client):
@@ -121,6 +122,7 @@ def test_job_that_costs_its_consumers_their_sessions_becomes_a_dead_letter():
     play(scenario)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["stop", "cancel", "close"])
 def test_clean_stop_at_any_moment_does_not_count(how):
@@ -150,7 +152,7 @@ def test_clean_stop_at_any_moment_does_not_count(how):
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_lost_reply_at_any_request_counts_once_and_moves_once():
     async def scenario(scene):
         async with scene.client() as client:
@@ -199,6 +201,7 @@ async def put_largest(queue, spare_bytes):
     return job
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("spare_bytes", [0, 100, 200, 300, 700])
 @pytest.mark.parametrize("message", ["", "x" * 2000, "\0é" * 2000], ids=["short", "long", "escaped"])
@@ -218,7 +221,7 @@ def test_largest_jobs_become_dead_letters_and_can_be_put_back(spare_bytes, messa
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_lost_reply_while_the_largest_job_moves_leaves_one_intact_letter():
     async def scenario(scene):
         async with scene.client() as client:
@@ -285,6 +288,7 @@ def test_job_above_the_consumers_own_limit_stays_claimed_and_stops_no_other(capl
     play(scenario)
 
 
+@pytest.mark.sampled(3)
 @realtime
 @pytest.mark.parametrize("perms", [Perm.ALL, Perm.ALL & ~Perm.ADMIN])
 def test_private_job_stays_private_although_its_consumer_has_no_default_acl(perms, place):

@@ -81,6 +81,7 @@ CALLS = {
 }
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("backend", ["asyncio", "threads"])
 @pytest.mark.parametrize("acl", [None, list(OPEN_ACL)])
 @pytest.mark.parametrize("call", CALLS)

@@ -58,6 +58,7 @@ def test_connecting_does_not_wait_for_the_programs_thread_pools(server, backend)
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_lookup_may_take_longer_than_an_attempt(server, resolve_with, backend):
@@ -177,6 +178,8 @@ def test_failure_forgets_the_response_of_a_server_that_has_gone_down():
     run("trio", main)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.realtime
 @pytest.mark.parametrize("scheme", ["tls", "tcp"])
 @pytest.mark.parametrize("addresses", [2, 3, 5])

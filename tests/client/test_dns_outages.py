@@ -65,6 +65,7 @@ async def wait_until(condition):
             await anyio.sleep(0.01)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("source", ["connect string", "SRV records", "member list", "set_hosts"])
@@ -155,6 +156,8 @@ def test_attempt_restarts_when_its_host_returns(server, dns, monkeypatch, dns_fa
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_intermittent_dns_aborts_one_attempt_per_outage(server, dns, monkeypatch, backend):
     """Each attempt begins with a failed lookup, and lasts until a repeated lookup has succeeded."""
@@ -187,6 +190,7 @@ def test_intermittent_dns_aborts_one_attempt_per_outage(server, dns, monkeypatch
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
     dial = Server("a.test", server.port)
@@ -213,6 +217,7 @@ async def test_addresses_are_refreshed_while_the_client_is_connected(server, dns
         await wait_until(lambda: dns.answered["a.test"] >= 3)
 
 
+@pytest.mark.daily
 async def test_embedded_client_resolves_the_other_members_in_advance(dns, tmp_path):
     members = [f"{name}.test:{port}" for name, port in zip("abc", free_ports(3), strict=True)]
     options = {"secret": "s" * 32, "found_with_all": False}
@@ -221,6 +226,8 @@ async def test_embedded_client_resolves_the_other_members_in_advance(dns, tmp_pa
         await wait_until(lambda: dns.answered["a.test"] and dns.answered["b.test"])
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("successor", ["ensemble", "silent"])
@@ -252,6 +259,7 @@ def test_session_survives_the_reuse_of_an_old_address(server, dns, monkeypatch, 
         anyio.run(main, backend=backend)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     "successor",
     ["refusal", "older ensemble", "newer ensemble"]
@@ -283,7 +291,7 @@ async def test_holder_keeps_its_lock_if_it_tries_a_deleted_host_first(server, dn
             assert (client.session, tried[0]) == (session, HERE)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_older_ensemble_at_an_old_address_is_not_taken_for_data_loss(server, dns, monkeypatch, fault):
     connect_address = anyio.connect_tcp
@@ -314,7 +322,7 @@ async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monk
         await wait_until(lambda: client.session not in (0, session))
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("slower_than_s", [host_addresses.REFRESH_TIMEOUT_S, attempts.PROBE_TIMEOUT_S])
 async def test_data_loss_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch, slower_than_s):
     def resolve_slowly(host, *args, **options):
@@ -331,6 +339,7 @@ async def test_data_loss_is_noticed_although_every_lookup_is_slow(server, dns, m
         await wait_until(lambda: client.session not in (0, session))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("owner", ["the same ensemble", "another ensemble"])
 def test_client_leaves_a_withdrawn_address_once_the_new_one_answers(server, dns, monkeypatch, owner, backend):

@@ -60,6 +60,7 @@ def port():
         yield int(zookeeper.hosts.rpartition(":")[2])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_client_finds_a_server_that_is_listed_later(records, port, backend):
     (closed,) = free_ports(1)
@@ -94,6 +95,8 @@ def test_failed_lookup_keeps_the_known_servers_and_their_tls(records):
     anyio.run(main)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_slow_refresh_delays_no_attempt_and_is_used(records, port, backend, monkeypatch, caplog):
     (closed,), resolve, respond = free_ports(1), dns.resolver.resolve, threading.Event()

@@ -58,6 +58,7 @@ def reassign_item(client, path, znode):
     client.create(f"{path}/party/0-a", ephemeral=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize(

@@ -254,6 +254,7 @@ def test_every_recipe_has_a_cell():
     assert {*constructed, *CACHES} == find_recipe_names(), "use the new recipe in tests/client/cells.py"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", sample(FAULTS, quick=[partitioned_follower]), ids=lambda fault: fault.__name__)
 @pytest.mark.timeout(180)
@@ -329,6 +330,7 @@ def server():
         yield zookeeper, operator
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", sample((*EXCLUSIVE, *SHARED), quick=["lock", "put"], long=6))
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_lost_reply_at_each_request(backend, name, server, request, monkeypatch):

@@ -81,6 +81,7 @@ async def evict(other, handle, *, wait_s=REFUSALS_S):
     await trio.sleep(wait_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 async def test_former_holder_can_read_but_cannot_write(write, autojump_clock):
     async with two_clients() as (holder, other, _):
@@ -147,6 +148,7 @@ async def acquire_again(holder, lock):
     await holder.set("/data", b"")
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("is_retried", [False, True])
 @pytest.mark.parametrize(
     ("start_over", "wait_s"),
@@ -321,6 +323,7 @@ async def test_create2_invents_no_stat_after_a_move_to_zookeeper(monkeypatch, au
         assert await holder.create2("/after") == ("/after", await other.exists("/after"))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.realtime
 @pytest.mark.slow
 def test_results_and_errors_are_the_same_under_a_lock(place):

@@ -62,6 +62,7 @@ WAITS = {
 }
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("is_lost_first", [False, True])
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_handover_ends_a_wait_and_progress_can_still_be_saved(wait, is_lost_first, server, client, path):
@@ -95,6 +96,7 @@ def test_calls_that_need_not_wait_or_soon_time_out_keep_working(server, client, 
     assert client.get(path)[0] == b"saved"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("is_overdue", [False, True])
 @pytest.mark.parametrize("new_lock", [blocking.Lock, lambda client, path: blocking.Semaphore(client, path, 1)])
 def test_a_wait_for_a_lock_continues_for_one_session_timeout(new_lock, is_overdue, server, client, path):
@@ -113,7 +115,7 @@ def test_a_wait_for_a_lock_continues_for_one_session_timeout(new_lock, is_overdu
     assert (client.exists(path) is None) is is_overdue
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_work_that_does_not_return_after_a_handover_is_reported(path, caplog):
     def work(holder, handle):
         wait_until("the warning", lambda: any(f"{handle.path} has not returned" in each for each in caplog.messages))

@@ -82,6 +82,7 @@ IN_CI = [
 ]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("backend", "style", "event"), sample(CASES, long=IN_CI))
 def test_work_stops_cleanly_and_one_instance_continues(backend, style, event):
     terms = {recipe: [] for recipe in EXCLUSIVE}

@@ -66,6 +66,7 @@ async def lose_locks(it, leader_fault, follower_faults, phase_s):
     return lost
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("voters", "leader_fault", "follower_faults", "observers", "phase_s"),
     sample(
@@ -82,6 +83,7 @@ async def test_no_lock_is_lost_with_a_minority(voters, leader_fault, follower_fa
     assert bool(lost) == (leader_fault == "deaf"), lost
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", ["dead", "frozen"])
 @freezable
 async def test_writes_at_the_survivors_resume_within_a_second_of_the_election(fault):
@@ -104,6 +106,7 @@ async def test_writes_at_the_survivors_resume_within_a_second_of_the_election(fa
         assert max(after - before for before, after in pairwise([*times, deadline])) < 3.6
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", ["dead", "frozen"])
 @pytest.mark.parametrize("voters", [3, 5])
 @freezable
@@ -121,6 +124,7 @@ def slow_down_clients(it, handshake_s):
         it.network.delay(CLIENT_NODE, node_name(peer), handshake_s / 4)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("handshake_s", [0.9, 2, 3.2])
 @pytest.mark.parametrize("other", ["slow", "dead", "stopped"])
 @pytest.mark.parametrize("servers", [2, 3])
@@ -148,6 +152,7 @@ async def seconds_to_reconnect(it, slow_down):
         return [back_at - lost_at for lost_at, back_at in zip(changes[::2], changes[1::2], strict=True)]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("handshake_s", [0.7, 0.9, 1.2, 2.4])
 @pytest.mark.parametrize("voters", [3, 5])
 @freezable
@@ -206,6 +211,7 @@ async def test_holders_on_a_slow_link_survive_the_loss_of_their_server():
         it.fail(it.followers[0], "dead")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("round_trip_s", "fault"),
     sample(
@@ -245,6 +251,8 @@ async def test_holders_wait_for_a_leader_whose_renewals_are_known_to_be_slow(rou
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", ["dead", "frozen"])
 @freezable
 async def test_holders_do_not_wait_on_the_dead_leader_after_a_slow_election(fault):

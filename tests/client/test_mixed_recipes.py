@@ -43,6 +43,7 @@ def test_our_recipes_respect_each_of_our_holders(holder, client, path):
         assert client.get_ephemerals() == [handle.path]
 
 
+@pytest.mark.sampled(5)
 @realtime
 @pytest.mark.parametrize("creator", ["kazoo", "ours"])
 @pytest.mark.parametrize("kind", ["lock", "writer", "reader", "one lease", "two leases"])
@@ -76,6 +77,7 @@ def test_the_lowest_count_applies_while_its_holder_remains(names, client, path, 
     assert caplog.text.count("has a limit of 2; the lower number applies") == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "names"), sample(OURS, quick=[("lock", "kazoo"), ("two leases", "curator")], long=0))
 def test_racing_recipes_neither_overlap_nor_deadlock(kind, names):

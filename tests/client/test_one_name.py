@@ -83,6 +83,7 @@ IN_CI = [
 ]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("change", "fault", "security", "kind"), sample(CASES, long=IN_CI))
 async def test_holder_keeps_its_lock_when_a_minority_fails(network, tmp_path, change, fault, security, kind):
     before, after = CHANGES[change]
@@ -121,7 +122,7 @@ async def test_holder_keeps_its_lock_when_a_minority_fails(network, tmp_path, ch
             )
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize(("lookup_s", "probe_delay_s"), [(0, 0.5), (1.2, 0.5), (0, 600)])
 async def test_new_client_leaves_a_frozen_server(network, monkeypatch, lookup_s, probe_delay_s):
     monkeypatch.setattr("trioquorum.client.connecting.attempts.PROBE_DELAY_S", probe_delay_s)
@@ -138,7 +139,7 @@ class BalancedPorts(dict):
     get = dict.pop
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("backend", sample(BACKENDS, long=1))
 async def test_tls_client_leaves_a_frozen_server_behind_a_load_balancer(network, monkeypatch, tmp_path, backend):
     monkeypatch.setattr("secrets.SystemRandom.shuffle", lambda _, addresses: addresses.sort())

@@ -54,6 +54,8 @@ async def test_case_that_worked_on_an_earlier_release_still_works(row, autojump_
         assert [each for each in durations_s if not await run_case(network, row, each)] == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("addresses", ["fhh", "fhhhh"])
 async def test_long_outage_gets_about_one_probe_a_second(addresses, autojump_clock):
     """The servers that must elect a leader pay for each probe with a TLS handshake."""
@@ -109,6 +111,7 @@ async def survives_a_frozen_server(network, user, seed):
     return False
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("user", sample(["command", "holder"]))
 async def test_client_leaves_a_frozen_server_behind_a_load_balancer(user, autojump_clock):
     """Every attempt can reach the frozen server again. With single probes, only half of the runs would succeed."""
@@ -138,6 +141,7 @@ class OverloadedNetwork(Network):
         return self.free_at - trio.current_time()
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("count", "bottleneck", "sessions"),
     sample(

@@ -82,6 +82,7 @@ def test_client_works_in_unittest_async_fixtures(zookeeper):
     assert not sessions(zookeeper)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_unclosed_client_is_closed_at_loop_exit(zookeeper):
     async def main() -> None:
@@ -213,6 +214,7 @@ def test_set_hosts_keeps_session(run, zookeeper_ensemble):
 # What it says
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 def test_errors_include_path_and_reason(run, zookeeper):
     async def main() -> None:
@@ -249,6 +251,7 @@ def test_invalid_path_and_watch_are_rejected_locally(run, zookeeper):
     run(main)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 def test_connect_failure_names_server(run, zookeeper):
     zookeeper.stop()
@@ -261,6 +264,8 @@ def test_connect_failure_names_server(run, zookeeper):
     run(main)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 def test_connection_failures_are_logged(run, zookeeper, caplog):
     caplog.set_level(logging.DEBUG, "trioquorum.client")

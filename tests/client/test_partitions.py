@@ -91,6 +91,7 @@ def test_departure_and_join_interrupt_only_the_items_that_move(leaving):
     play(scenario)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("old", "new"), [(8, 12), (12, 8)])
 def test_every_listed_item_has_an_owner_at_each_step_of_a_rolling_deploy(old, new):
@@ -149,6 +150,7 @@ def test_damaged_assignment_is_replaced(damage):
     play(scenario)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "items"), [(4, 8), (4, 96), (16, 32)])
 def test_requests_of_a_rebalance_grow_with_the_members_and_the_moved_items(members, items):
@@ -163,6 +165,8 @@ def test_requests_of_a_rebalance_grow_with_the_members_and_the_moved_items(membe
     play(scenario)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("gap_s", [0, 0.003, 1])
 @pytest.mark.parametrize(("removed", "added"), [(0, 1), (1, 0), (0, 12), (6, 0), (5, 9)])
 def test_new_list_interrupts_no_item_that_stays(removed, added, gap_s):

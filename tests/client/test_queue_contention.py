@@ -67,6 +67,7 @@ async def contended():
             assert len(set(scene.started)) == len(scene.started) == ENTRIES - await rival.size()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.usefixtures("_backlog")
 @pytest.mark.parametrize("timeout", [None, 0, 10 * SLOW_S])
@@ -80,6 +81,7 @@ def test_slow_consumer_gets_the_first_unclaimed_entry(timeout):
     run(0, main)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 @pytest.mark.usefixtures("_backlog")
 @pytest.mark.parametrize("delays", sample([0.5, 1.5, 2.5, 4.5], long=[0.5, 2.5]))

@@ -114,6 +114,7 @@ def test_take_from_a_short_queue(is_reused, requests_max):
     play(scenario)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "job_s", "requests_max"), [(1, 0, 120), (5, 0.1, 600), (5, 1.2, 492)])
 def test_job_beside_idle_workers(workers, job_s, requests_max):

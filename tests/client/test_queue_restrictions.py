@@ -27,6 +27,7 @@ async def take_and_cancel(queue):
             await anyio.sleep_forever()
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.realtime
 @pytest.mark.parametrize("extra", [0, Perm.WRITE, Perm.CREATE, Perm.DELETE, Perm.CREATE | Perm.WRITE])
 def test_consumer_without_a_limit_only_needs_to_read_the_entry(extra, place):
@@ -67,6 +68,7 @@ def test_unrecorded_delivery_follows_the_recorded_ones():
     play(scenario)
 
 
+@pytest.mark.slow
 def test_competing_consumers_take_each_read_only_entry_once():
     async def scenario(scene):
         async def work(data):

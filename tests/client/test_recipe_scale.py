@@ -33,6 +33,7 @@ async def take_together(client, workers, timeout=None):
     return sorted(jobs)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("workers", [2, pytest.param(20, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("timeout", [None, 0, 0.005])
 def test_workers_list_a_backlog_once_per_connection(workers, timeout):
@@ -107,6 +108,7 @@ def test_idle_workers_list_a_new_backlog_once(is_connected):
     run(0, main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("requests", range(1, 26, 2))
 def test_disconnection_at_any_request_loses_no_job_and_causes_one_more_list(requests):
     async def main():
@@ -268,7 +270,7 @@ def test_caches_of_one_client_reload_in_bounded_groups(count, monkeypatch):
     run(0, main)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_waiters_of_one_lock_have_few_lists_in_flight_and_keep_none():
     memory = {}
 

@@ -78,6 +78,7 @@ def choose_servers(ensemble, role):
     return [first, *(peer for peer in ensemble.peers if peer != first)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["requests", "replies"])
 @pytest.mark.parametrize("fault", ["broken", "crash", "stop"])
 @pytest.mark.parametrize("role", ["leader", "follower", "observer", "standalone"])

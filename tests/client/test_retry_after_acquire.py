@@ -24,6 +24,7 @@ ATTEMPTS = ("one request", "slow function")
 """The slow function begins under the lock, and makes its request only after the partition."""
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("partition_s", [15, 22, 29, 60])
 @pytest.mark.parametrize("is_reported", [False, True])
 @pytest.mark.parametrize("attempt", ATTEMPTS)
@@ -57,6 +58,7 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
         assert (await holder.retry(holder.get, "/"))[0] == b"new", "a later retry is not refused"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("partition_s", [18, 25, 60])
 @pytest.mark.parametrize("releaser", ["another task", "its child", "the retried function"])
 @pytest.mark.parametrize("kind", LOCKS)
@@ -118,6 +120,7 @@ async def test_retry_that_outlasts_an_orderly_release_continues(autojump_clock):
         assert await client.retry(release_and_save) == "/saved"
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
 @pytest.mark.parametrize(("kind", "attempt"), sample(product(LOCKS, ATTEMPTS), long=[("semaphore", "one request")]))
 def test_blocking_retry(kind, attempt):
@@ -151,6 +154,7 @@ def test_blocking_retry(kind, attempt):
         assert holder.retry(holder.get, "/")[0] == b"new"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("releaser", ["nobody", "its child"])
 @pytest.mark.parametrize("is_same_lock", [True, False])
 @pytest.mark.parametrize("kind", LOCKS)

@@ -182,8 +182,8 @@ async def carry(source: ByteStream, target: ByteStream, both: TaskGroup) -> None
     both.cancel_scope.cancel()
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", sample([*BACKENDS, "threads"], long=["asyncio"]))
 def test_service_survives_faults_with_real_servers(way):

@@ -154,6 +154,7 @@ RECIPES = ("block", "multilock", "nested", "queue", *HANDOVERS)
 CASES = list(product(RECIPES, ("finally", "gather", "child task", "failing cleanup"), LOOPS))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "style", "loop"), sample(CASES, quick=[("election_run", "failing cleanup", "asyncio")], long=5)

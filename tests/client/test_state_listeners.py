@@ -69,6 +69,7 @@ def test_first_connected_can_call_the_blocking_client(server, path, monkeypatch,
         assert created.get(timeout=WITHIN_S) == path
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("wait", [True, False])
 def test_task_started_by_first_connected_finds_the_async_client(backend, wait):

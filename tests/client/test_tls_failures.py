@@ -24,6 +24,7 @@ async def first_failure(port, tls, caplog):
     return warnings[0]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("certificate", ["missing", "untrusted"])
 async def test_refused_client_certificate_is_reported(tmp_path, caplog, certificate):
     ca = Authority(tmp_path)

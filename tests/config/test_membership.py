@@ -56,6 +56,7 @@ def read_files(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "versions", "pending"), list(itertools.product(LISTS, VERSIONS, (False, True))))
 def test_serve_and_check_choose_the_same_membership(name, versions, pending, tmp_path, monkeypatch):

@@ -30,6 +30,7 @@ def refusal(tmp_path):
     return refusal
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_every_zookeeper_setting_names_ours(refusal, place):

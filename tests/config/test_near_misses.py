@@ -21,6 +21,7 @@ def misspell(key):
     return sorted(each for each in styles | slips if not has_effect(each, Entry(each, "1", "")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sorted(CRITICAL_KEYS))
 def test_each_typo_of_a_critical_key_is_refused_with_the_right_spelling(key):
     for written in misspell(key):

@@ -43,6 +43,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.slow
 @pytest.mark.parametrize("dynamic", [None, "members"])
 @pytest.mark.parametrize("begin", STARTS)

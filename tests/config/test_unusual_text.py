@@ -58,6 +58,7 @@ def find_crashes(load, keys):
     return crashes
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("text", CASES)
 def test_zoo_cfg(tmp_path, text):
     def load(key):

@@ -86,6 +86,7 @@ def test_every_command_is_tried():
     assert tried == {name for names in SECTIONS.values() for name in names}
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize("line", WORKS | ADVISES)
 def test_command_works_or_says_what_to_use(line, places):
     result = run(line.format(**places))
@@ -122,6 +123,7 @@ def test_lock_runs_a_command(places):
     assert subprocess.check_output(command, text=True) == "ran\n"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("command", sorted(NEED_STOPPED_INSTANCES))
 def test_restored_and_recovered_directories_start_a_cluster_with_a_new_secret(command, places, tmp_path):
     """The steps of ``cluster.md``."""

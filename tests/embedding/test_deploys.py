@@ -141,6 +141,7 @@ DRAWN = draw(1500, seed=2)
 LONG = [*DRAWN[:5], *(each for each in all_cases() if str(each) in REGRESSIONS)]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("case", sample(dict.fromkeys([*QUICK, *LONG, *DRAWN]), quick=QUICK, long=LONG), ids=str)
 async def test_deploy_keeps_one_leader_rising_tokens_and_all_writes(case, autojump_clock):

@@ -57,6 +57,7 @@ async def copy(source, sink, scope):
 CASES = list(product(("local", "remote"), FAULTS, FAULTS, (0, 0.7, 2)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("recovering", "its_fault", "lasting_fault", "outage_in_timeouts"),
     sample(CASES, quick=[("remote", "refuses", "refuses", 2)], long=2),
@@ -81,6 +82,7 @@ async def test_client_uses_the_route_that_recovers(
             assert (await client.retry(client.get, "/"))[0] == b"before"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("data", ["kept", "lost"])
 async def test_instance_that_starts_on_a_full_disk_uses_another_member(data, tmp_path, monkeypatch):

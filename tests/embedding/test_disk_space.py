@@ -35,6 +35,7 @@ async def test_a_peer_stopped_by_a_full_disk_reports_no_quorum(autojump_clock):
         await service.assert_no_write_lost()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", ["leader", "follower"])
 async def test_low_disk_space_is_reported_exactly_while_it_lasts(first, autojump_clock):
     async with deploy("ab") as service:

@@ -51,6 +51,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("kind", ["Server", "cluster", "standby"])
 def test_service_restarts_while_its_forked_child_lives(kind, tmp_path):
     me, *ports = (f"127.0.0.1:{port}" for port in free_ports(4))

@@ -77,6 +77,7 @@ def wait_healthy(workers, timeout_s):
     return found
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("trouble", "victim", "count", "recovery_s"), [("descriptors", "leader", 1, WITHIN_S), *sample(CASES, long=0)]
 )

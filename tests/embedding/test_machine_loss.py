@@ -120,6 +120,7 @@ async def lose_locks(voters, leader_fault, follower_fault, phase_s):
     return lost
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("voters", "leader_fault", "follower_fault", "phase_s"),
     sample([(*cell, phase_s) for cell, phase_s in product(CELLS, PHASES)], quick=[(3, "killed", "", 0.01)], long=6),

@@ -26,6 +26,7 @@ async def redeploy(service, hosts, step):
         await service.assert_converges("abc")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("step", "updated", "crashed", "founders"),
     sample(CRASHES, long=[(1, "a", "c", "abc"), (2, "a", "abc", "a"), (3, "ab", "b", "abc")]),
@@ -49,7 +50,7 @@ async def test_crash_in_the_middle_of_a_step(step, updated, crashed, founders, a
         await service.assert_no_write_lost()
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_only_the_forgotten_replica_is_logged_and_then_refused(autojump_clock):
     async with deploy("abc", secret="old") as service:
         await redeploy(service, "abc", 1)

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.long
 SMALL = {"log_preallocate_bytes": 1 << 20}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("error", [DiskFailed("flush failed"), RuntimeError("can't start new thread")], ids=repr)
 @pytest.mark.parametrize("members", ["a", "abc"])
 async def test_a_restart_after_a_failed_flush_loses_no_write(members, error, autojump_clock):
@@ -62,6 +63,7 @@ def fail(monkeypatch):
     return fail
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.realtime
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize(
@@ -96,6 +98,7 @@ def test_a_fatal_error_reaches_the_program(api, kind, leads, fail, tmp_path):
     assert instance.status().waiting_for == "this instance has stopped: planted"
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
 @pytest.mark.parametrize("fault", ["restarting", "paused"])
 def test_a_session_continues_through_another_member(fault, fail, tmp_path):
@@ -126,6 +129,7 @@ def test_a_session_continues_through_another_member(fault, fail, tmp_path):
         assert victim.hosts == hosts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 @pytest.mark.parametrize(("before", "after"), [(0.005, 0.0005), (0.02, 0.02)])
 def test_only_the_default_switch_interval_is_lowered(before, after, tmp_path, request):

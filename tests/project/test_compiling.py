@@ -156,8 +156,8 @@ def files(folder: Path) -> set[Path]:
     return {file.relative_to(folder) for file in folder.rglob("*")}
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
 def test_installed_server_is_compiled_and_works(tmp_path: Path) -> None:
     checkout, python = tmp_path / "checkout", tmp_path / "new/bin/python"

@@ -71,6 +71,7 @@ def test_expired_list_between_peers_fails_status_until_it_is_renewed(tmp_path):
         wait_until("the ensemble is healthy again", lambda: strict_status(ensemble)[0] == 0)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("entry", ["CA", pytest.param("revocation list of", marks=pytest.mark.nightly)])
 def test_second_client_ca_is_watched_only_while_it_has_clients(tmp_path, entry):
     second = ca("second", ends=1 if entry == "CA" else 100)

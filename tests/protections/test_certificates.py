@@ -74,6 +74,7 @@ def presented_expiry(context, port):
         return ssl.cert_time_to_seconds(tls.getpeercert()["notAfter"])
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("scheme", "with_options"), sample([("tcp", False), ("wss", False), ("wss", True)], long=[("wss", True)])
 )

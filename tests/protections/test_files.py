@@ -55,6 +55,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", WRITERS)
 def test_new_files_and_directories_are_private(top, writer):
     WRITERS[writer](top)
@@ -63,6 +64,7 @@ def test_new_files_and_directories_are_private(top, writer):
     assert {name: oct(mode) for name, mode in found.items() if mode & 0o077} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writer", WRITERS)
 def test_existing_directories_keep_their_permissions(top, writer):
     existing = ["target"] if writer.startswith("backup") else ["target", "target/version-2"]

@@ -48,6 +48,7 @@ async def list_on_page(server):
     return repr(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_only_listable_names_are_shown(tmp_path, case):
     settings, token, on_client_port, on_admin_port = CASES[case]

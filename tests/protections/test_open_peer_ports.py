@@ -83,6 +83,7 @@ def find_refusal(config):
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", NETWORKS)
 def test_users_need_protected_peer_ports(write_file, network):
     host, keys, is_reachable = NETWORKS[network]

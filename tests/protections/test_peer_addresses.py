@@ -135,6 +135,7 @@ CELLS = list(product(RUNNERS, SCHEMES, PROTECTIONS))
 EMBEDDED_CELLS = [cell for cell in CELLS if cell[0] == "Server"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("runner", "scheme", "protection"),
     sample(CELLS, quick=EMBEDDED_CELLS, long=[("serve", "ws", "peer_tls"), ("serve", "wss", "peer_tls")]),

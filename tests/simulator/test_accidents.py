@@ -23,6 +23,7 @@ def run_accident(seed, name):
     return counts["accidents"]
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", accidents.ACCIDENTS)
 @pytest.mark.parametrize("seed", sample(range(40), long=3))
@@ -30,6 +31,7 @@ def test_no_accident_loses_a_write(seed, name):
     assert run_accident(seed, name) == 1
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(40, 200), long=20))
 def test_no_deletion_under_a_running_server_loses_a_write(seed):

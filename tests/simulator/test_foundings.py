@@ -19,6 +19,7 @@ def test_seeds_draw_every_wait_for_three_and_five_voters():
     assert drawn >= {(voters, wait_ms) for voters in (3, 5) for wait_ms in FOUNDING_WAITS_MS}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("wait_ms", sorted(set(FOUNDING_WAITS_MS)))
 @pytest.mark.parametrize("voters", [3, 4, 5])
 @pytest.mark.parametrize("seed", sample(range(10), long=1))

@@ -24,6 +24,7 @@ def plan_of(seed, peers):
     return msgspec.structs.replace(plan, faults=faults, groups=())
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("peers", sample([3, 5], long=[3]))
 @pytest.mark.parametrize("batch", sample(range(20), long=[0]))
 def test_damaged_minority_heals_without_wiping_a_disk(peers, batch):

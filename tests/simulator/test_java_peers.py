@@ -16,7 +16,7 @@ from trioquorum.wire.quorum import PacketType as P, QuorumPacket, encode_jute
 EPOCH = 1 << 32
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.parametrize(("seed", "java"), [(2, (3,)), (3, (1, 2))])
 def test_mixed_ensemble_simulation_passes(seed: int, java: tuple[int, ...]) -> None:
     plan = msgspec.structs.replace(draw(seed, tuple(WORKLOADS), peers=3, safety_s=5.0), java=java)

@@ -80,12 +80,14 @@ def count_outcomes(plan):
     return report.counts
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", sample(Reason, quick=[Reason.MISSED_MOVE]), ids=lambda reason: reason.name)
 def test_each_reason_to_close_is_reached(reason):
     assert count_outcomes(CLOSING_PLANS[reason])[CLOSED.format(reason)] > 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("progress", sample(Progress, quick=[Progress.FORWARDED]))
 def test_connection_is_resumed_and_only_unlogged_writes_are_resubmitted(progress):
@@ -102,7 +104,7 @@ def test_connections_are_resumed_after_backups():
     assert counts[CLOSED.format(Reason.MISSED_MOVE)] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("move", sample(Move))
 def test_late_bytes_of_an_abandoned_connection_are_not_resubmitted(move):
     counts = count_outcomes(plan(abandon(move), sockets=True))

@@ -14,6 +14,7 @@ from trioquorum.simulator.plan import DATA_LOSSES, FAILED_WINNER, LINK_FAULTS, P
 from trioquorum.simulator.simulation import simulate
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", sample(PLANS, long=["drop-in-quorum", "silence-out-quorum-election", "mtu", "byte"]))
 def test_run_survives_link_fault(name):
     report = simulate(PLANS[name])
@@ -25,20 +26,20 @@ def simulate_saved(name):
     return simulate(msgspec.json.decode((Path(__file__).parent / f"failures/{name}.json").read_bytes(), type=Plan))
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_report_names_the_limit_of_a_leader_that_stays_behind_a_black_hole():
     report = simulate_saved("followers-stall-in-turn-behind-a-black-hole")
     assert f"{RULE} ({DOCUMENTED_LIMIT})" in report.failure.what
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_report_counts_a_recovery_that_stalled_snapshots_have_delayed():
     report = simulate_saved("snapshots-stall-in-two-terms-behind-a-black-hole")
     assert report.failure is None, report.failure
     assert report.counts[SLOW_RECOVERIES]
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_winner_that_never_withdraws_is_not_reported_as_a_documented_limit(monkeypatch):
     monkeypatch.setattr("trioquorum.zab.retry_policy.RetryPolicy.take_withdrawal", lambda *_: None)
     what = simulate_saved("snapshots-stall-in-two-terms-behind-a-black-hole").failure.what
@@ -46,7 +47,7 @@ def test_winner_that_never_withdraws_is_not_reported_as_a_documented_limit(monke
     assert DOCUMENTED_LIMIT not in what
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_winners_withdraw_after_lost_and_rolled_back_disks():
     faults = fault("empty_disk", lasts_s=0.0, a=0.5), fault(FAILED_WINNER, 1.001, lasts_s=8.0)
     lines = []

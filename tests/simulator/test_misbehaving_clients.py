@@ -16,6 +16,7 @@ from trioquorum.testing.network import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT, 
 from trioquorum.transport import Address
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("port", [QUORUM_PORT, ELECTION_PORT, CLIENT_PORT])
 async def test_idle_connections_do_not_disrupt_ensemble(port: int, autojump_clock: MockClock) -> None:

@@ -20,7 +20,7 @@ from trioquorum.wire.txn import SetDataTxn, Txn, TxnHeader
 CHOICE = Choice(workloads=("storm", "register"), safety_s=10.0)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.parametrize("seed", sample([2, 8, 11], long=[8]))
 def test_reconfig_workload_passes(seed: int) -> None:
     """All peers are members again at the end of the run."""
@@ -33,7 +33,7 @@ def test_reconfig_workload_passes(seed: int) -> None:
     assert len(set(versions)) > 3
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_reconfig_workload_passes_with_single_peer() -> None:
     assert simulate(Choice(workloads=("storm",), safety_s=1.0, peers=1).plan(704)).failure is None
 

@@ -37,6 +37,7 @@ VOTERS = {
 }
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("seed", sample(range(10), quick=[0]))
 @pytest.mark.parametrize("voters", VOTERS)
 def test_both_rules_hold_with_other_quorums(voters, seed):

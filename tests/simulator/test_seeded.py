@@ -94,7 +94,7 @@ def test_shuffle_matches_standard_library() -> None:
         assert one == two
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_optimized_sleeps_do_not_change_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Choice(peers=3, safety_s=5.0, workloads=("register",)).plan(4)
     cheap = simulate(plan, hashed=True)
@@ -153,7 +153,7 @@ def test_frozen_node_does_not_run_until_thawed() -> None:
     assert a == [("a", 1), ("a", 2), ("a ended", 22)]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_busy_loop_is_detected() -> None:
     async def spin() -> None:
         while True:

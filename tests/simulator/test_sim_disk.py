@@ -241,6 +241,7 @@ async def crashed_while_appending(disk: SimDisk, records: int) -> SimDisk:
     return after
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("tail", [{}, {"zeros_rate": 1.0}, {"garbage_rate": 1.0}, {"zeros_rate": 1, "garbage_rate": 1}])
 @pytest.mark.slow
 async def test_torn_append_is_truncated_at_restart(tail: dict[str, float], autojump_clock: MockClock) -> None:
@@ -463,6 +464,7 @@ def tree_of(zxid: int) -> DataTree:
     return tree
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("rot", ["flip", "lose"])
 @pytest.mark.slow
 async def test_bit_rot_is_rejected_harmless_or_shortens_log(rot: str) -> None:
@@ -502,6 +504,7 @@ async def test_empty_disk_has_nothing_to_corrupt() -> None:
     assert not disk.counts
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_clock: MockClock) -> None:
@@ -527,8 +530,7 @@ async def test_peer_with_corrupt_disk_recovers_correct_data(seed: int, autojump_
 # All of it
 
 
-@pytest.mark.long
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("seed", sample(range(3), long=[0]))
 def test_power_loss_on_faulty_disks_loses_no_acknowledged_write(seed: int) -> None:
     counts = seeded.run(seed, power_cuts, seed)

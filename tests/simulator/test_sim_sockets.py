@@ -77,7 +77,7 @@ async def test_clients_are_served_over_simulated_sockets(autojump_clock: MockClo
                 assert (await client.get("/a"))[0] == DATA
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_run_with_simulated_sockets_is_deterministic() -> None:
     plan = Choice(safety_s=3.0, workloads=("mixed",)).plan(2)
     first, second = (simulate(plan, hashed=True) for _ in range(2))

@@ -62,14 +62,14 @@ def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     assert simulated_by(sys.executable, seed, "2") == here
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 def test_trace_is_identical_without_epoll_and_eventfd():
     here = simulated_by(sys.executable, 3, "1")
     assert simulated_by(sys.executable, 3, "1", "import tests.kit.without_linux\n") == here
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_different_seeds_give_different_runs() -> None:
     one, other = (simulate(Choice(safety_s=2.0).plan(seed), hashed=True) for seed in (1, 2))
     assert one.digest != other.digest
@@ -85,7 +85,7 @@ def test_run_survives_each_fault_kind(kind: str) -> None:
     assert report.transactions > 0
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_campaign_summary_totals_reports() -> None:
     reports: list[Report] = []
     summary = campaign(range(3), Choice(safety_s=1.0), jobs=1, done=reports.append)

@@ -42,6 +42,7 @@ async def move(ensemble, peers, ports):
         await ensemble.wait_serving()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("wipe", [replace_machine, replace_damaged_disk])
 @pytest.mark.parametrize(("wiped", "moved"), list(product((1, 3), ("12", "23", "123"))))

@@ -19,6 +19,7 @@ NAMES = [name for name in ALL_WORKLOADS if name != Reconfig.name]
 QUICK = [name for name in NAMES if name != LargeMulti.name]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sample(NAMES, quick=QUICK[::8], long=4))
 def test_workload_passes_on_healthy_ensemble(name: str) -> None:
@@ -34,7 +35,7 @@ def test_workload_passes_on_healthy_ensemble(name: str) -> None:
     assert lost == (name in break_their_connections)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("name", sample(NAMES, quick=["ephemerals", "holding", "rush"], long=["quotas"]))
 def test_workload_passes_across_leader_crash(name: str) -> None:
     history, _ = seeded.run(2, perform, ALL_WORKLOADS[name], 2, leader_crash)

@@ -59,6 +59,7 @@ def test_later(zookeeper_ensemble, zookeeper_session):
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("alteration", "fixture"),
     sample(product(ALTERATIONS, ["zookeeper", "zookeeper_ensemble", "zookeeper_session"]), long=4),
@@ -85,6 +86,7 @@ def test_leftovers(zookeeper_proc):
 """
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("server", ["own", "own with a super user", "external"])
 def test_restrictive_acls_do_not_fail_the_teardown(tmp_path, server):
     with ZooKeeper() as external:

@@ -97,6 +97,7 @@ def test_paused_leader_is_replaced_and_rejoins(ensemble: ZooKeeper) -> None:
     assert ensemble.tree() == {"/a": b"1"}
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_pausing_all_peers_triggers_no_election(ensemble: ZooKeeper) -> None:
     """This happens when a test holds the GIL for a long time, or a laptop sleeps."""
@@ -209,6 +210,7 @@ async def test_minority_steps_down_and_majority_serves(autojump_clock: MockClock
         await assert_all_equal(ensemble)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["both", "to the leader", "from the leader"])
 async def test_leader_without_quorum_steps_down_in_time(way: str, autojump_clock: MockClock) -> None:
@@ -243,6 +245,7 @@ async def test_leader_without_quorum_steps_down_in_time(way: str, autojump_clock
         assert "/kept" in tree.nodes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["TRUNC", "SNAP"])
 async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_clock: MockClock) -> None:
@@ -272,6 +275,7 @@ async def test_uncommitted_write_is_discarded_on_rejoin(mode: str, autojump_cloc
         assert "/lost" not in tree.nodes
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("torn_bytes", [0, 1, 100, 10_000])
 async def test_acknowledged_writes_survive_total_power_loss(torn_bytes: int, autojump_clock: MockClock) -> None:
@@ -369,6 +373,7 @@ async def test_epochs_are_persisted_before_serving(autojump_clock: MockClock) ->
     assert sorted(noted) == [(epoch, b"%d" % epoch, b"%d" % epoch) for epoch in (1, 2, 3) for _ in range(4)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["DIFF", "SNAP"])
 async def test_learners_sync_under_write_load(mode: str, autojump_clock: MockClock) -> None:

@@ -204,6 +204,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize(("fault", "name"), sample([(fault, name) for fault in FAULTS for name in KINDS], quick=6))
 def test_ensemble_is_safe_and_recovers_from_any_fault(fault, name):
     """The ensemble's checker fails the test if a split or reordered frame violates an invariant."""

@@ -39,6 +39,8 @@ APPLICATIONS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("application", APPLICATIONS)
 def test_error_and_log_name_the_remedy(application, caplog):
     async def isolate(ensemble):

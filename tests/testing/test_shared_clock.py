@@ -26,6 +26,7 @@ async def stall_every_turn():
         await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.realtime
 @pytest.mark.parametrize("stall", [stall_once, stall_every_turn])
 @pytest.mark.parametrize("role", ["leader", "follower", "observer"])
@@ -71,7 +72,7 @@ def test_clock_follows_real_time_but_waits_for_the_slowest_member():
     assert clock.deadline_to_sleep_time(150) == 8
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.realtime
 @pytest.mark.parametrize("clients_of", ["all", "leader", "followers"])
 def test_ensemble_is_stable_while_other_threads_hog_the_gil(clients_of):
@@ -101,7 +102,7 @@ def test_ensemble_is_stable_while_other_threads_hog_the_gil(clients_of):
         assert all(server.established is term for server, term in zip(servers.values(), terms, strict=True))
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.realtime
 def test_slow_leader_does_not_hand_over():
     with ZooKeeper(3, {"sync_limit_ticks": 100}) as zookeeper:

@@ -405,7 +405,7 @@ async def test_idle_follower_session_expires_at_most_half_a_tick_later(autojump_
         assert heard_ms + TIMEOUT_MS < expired_ms <= heard_ms + TIMEOUT_MS + PING_MS + 2 * TICK_MS
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_pings_keep_sessions_alive_on_every_peer(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), observers=1) as ensemble:
         await ensemble.wait_serving()

@@ -55,7 +55,7 @@ def works(ensemble: Ensemble, options: Sequence[str] = ()) -> None:
         client.close()
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "by_websocket",
     [pytest.param((1,), marks=pytest.mark.nightly), pytest.param((3,), marks=pytest.mark.nightly), (1, 3)],
@@ -68,7 +68,7 @@ def test_ensemble_with_tcp_and_websocket_peers(tmp_path: Path, by_websocket: tup
         works(ensemble)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_connection_is_kept_if_votes_use_websocket_and_the_new_leader_uses_tcp(tmp_path):
     with Ensemble(tmp_path, tick_time_ms=10_000) as ensemble:  # A connection waits one tick for the new leader.
         reached_by(ensemble, peer1="ws", peer3="ws")
@@ -86,7 +86,7 @@ def test_connection_is_kept_if_votes_use_websocket_and_the_new_leader_uses_tcp(t
             client.close()
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.realtime
 def test_peer_accepts_tcp_and_websocket_on_one_port(tmp_path: Path) -> None:
     with Ensemble(tmp_path) as ensemble:
@@ -154,7 +154,7 @@ def test_peer_with_wrong_credentials_cannot_join(tmp_path: Path, scheme: str) ->
         assert ensemble.events(3, "link_up") == []
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_log_status_and_backup_name_the_option_of_a_missing_token(tmp_path):
     def run(*arguments):
         command = [sys.executable, "-m", "trioquorum", *arguments, "--peers", ensemble.config]

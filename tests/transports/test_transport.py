@@ -57,6 +57,7 @@ async def find_open_families(scheme, host):
     return versions
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.realtime
 @pytest.mark.parametrize("scheme", ["tcp", "ws"])
 @pytest.mark.parametrize(

@@ -143,6 +143,7 @@ LOOPS = {
 CONSTRUCTS = [name for name in programs.CONSTRUCTS if "wait_for" not in name]
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("inner", CONSTRUCTS)
 @pytest.mark.parametrize("outer", CONSTRUCTS)
 def test_an_ordinary_loop_stops_at_once(outer, inner, failed_probes):

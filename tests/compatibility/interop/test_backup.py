@@ -77,6 +77,7 @@ def test_backups_under_load_match_log(fresh: Ensemble, tmp_path: Path) -> None:
             assert tree_state(tree) == tree_state(again), f"backup {number} is not what the log of peer {i} says"
 
 
+@pytest.mark.daily
 def test_backup_waits_for_leader_election(fresh: Ensemble, tmp_path: Path) -> None:
     alone, *others = fresh.ids
     fresh.start(alone)
@@ -153,6 +154,7 @@ def test_restored_ensemble_resumes_from_backup(old: Ensemble, peers: int, tmp_pa
         assert all(tree == trees[0] for tree in trees)
 
 
+@pytest.mark.daily
 def test_standalone_backup_under_load(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     (tmp_path / "server").mkdir()

@@ -123,6 +123,7 @@ def assert_all_equal(ensemble: Ensemble) -> dict[str, object]:
     return first
 
 
+@pytest.mark.daily
 def test_empty_peer_syncs_by_snapshot(fresh: Ensemble) -> None:
     fresh.start(1, 2).wait_serving()
     client = fresh.client()
@@ -157,6 +158,7 @@ def test_slightly_lagging_peer_syncs_by_diff(fresh: Ensemble) -> None:
     client.close()
 
 
+@pytest.mark.daily
 def test_far_lagging_peer_syncs_by_snapshot(fresh: Ensemble) -> None:
     """The peer is behind the in-memory commit log, and the log on disk is too large for a DIFF (snapshotSizeFactor)."""
     fresh.start().wait_serving()
@@ -181,6 +183,7 @@ def patient(tmp_path):  # type: ignore[no-untyped-def]
         yield made
 
 
+@pytest.mark.daily
 def test_uncommitted_tail_is_truncated(patient: Ensemble) -> None:
     old = leave_an_uncommitted_tail(patient)
     patient.start(old).wait_serving()
@@ -195,6 +198,7 @@ def test_uncommitted_tail_is_truncated(patient: Ensemble) -> None:
     assert "/lost" not in assert_all_equal(patient)
 
 
+@pytest.mark.daily
 def test_tail_of_older_epoch_is_replaced_by_snapshot(patient: Ensemble) -> None:
     old = leave_an_uncommitted_tail(patient)
     client = patient.client(patient.leader())
@@ -249,6 +253,7 @@ def damage(folder: Path) -> None:
     log.write_bytes(content)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("resync", sample([False, True], long=[False]))
 def test_corrupt_peer_recovers(fresh: Ensemble, resync: bool) -> None:
     fresh.start().wait_serving()

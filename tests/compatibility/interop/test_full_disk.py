@@ -144,6 +144,7 @@ def test_leader_rejects_writes_when_disk_is_nearly_full(peers: Ensemble) -> None
     assert peers.leader() == leader
 
 
+@pytest.mark.daily
 def test_follower_rejoins_after_disk_space_is_freed(peers: Ensemble) -> None:
     leader = peers.leader()
     victim = peers.followers()[0]

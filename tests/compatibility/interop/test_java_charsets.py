@@ -45,6 +45,7 @@ def files(request, tmp_path_factory):
     return files_in(folder / "data")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("snapshots", [1, 2])
 @pytest.mark.parametrize("peers", [1, 3])
 def test_servers_start_again_after_their_own_snapshot(files, snapshots, peers):
@@ -70,6 +71,7 @@ def test_servers_start_again_after_their_own_snapshot(files, snapshots, peers):
     run(0, scenario)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "command",
     ["log verify {data}", "snapshot verify {data}", "import {data} --to {data}-i", "backup {data}-b --data-dir {data}"],

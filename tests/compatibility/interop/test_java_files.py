@@ -326,6 +326,7 @@ def test_java_loads_files_after_trunc_sync(tmp_path: Path) -> None:
     assert all("/lost" not in it.tree for it in judged)
 
 
+@pytest.mark.daily
 def test_java_loads_files_after_reconfig(tmp_path: Path) -> None:
     with Ensemble(tmp_path, extra=RECONFIG_SETTINGS).start() as ensemble:
         ensemble.wait_serving()
@@ -357,6 +358,7 @@ METHOD = "snapshot.compression.method"
 OFTEN_SNAPSHOTS = [*CONFIG, "snapCount=40"]
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("method", "kind"), sample(product(["gz", "snappy"], ["ours", "java"]), long=[("gz", "java"), ("snappy", "ours")])
 )
@@ -699,6 +701,7 @@ def test_replay_of_java_files_matches_client_view(life: tuple[Path, dict[int, di
         assert found == expected, hex(zxid)
 
 
+@pytest.mark.daily
 def test_changes_from_java_files_match_client_view(life: tuple[Path, dict[int, dict[str, Any]]]) -> None:
     data_dir, seen = life
     changes: list[Change] = []

@@ -58,6 +58,7 @@ def ensemble(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MixedEn
         yield made
 
 
+@pytest.mark.daily
 def test_migration_from_zookeeper_and_back_under_load(ensemble: MixedEnsemble, is_timed: bool) -> None:
     ensemble.start().wait_serving()
     held = Held(ensemble)

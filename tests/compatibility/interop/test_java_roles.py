@@ -31,6 +31,7 @@ pytestmark = [
 # Observers, their masters, and reconfigurations in ensembles of both kinds.
 
 
+@pytest.mark.daily
 def test_a_java_follower_confirms_our_leaders_syncs(tmp_path: Path) -> None:
     with MixedEnsemble(tmp_path, {1: "java", 2: "java", 3: "ours"}) as ensemble:
         assert ensemble.start(3, 2).wait_serving()[3] == "leader"
@@ -95,6 +96,7 @@ def test_observer_master_serves_other_implementation(tmp_path: Path, voters: Kin
         ensemble.wait_equal()
 
 
+@pytest.mark.daily
 @pytest.mark.skipif((package_version() or "").startswith(("3.4.", "3.5.")), reason="needs ZooKeeper 3.6 or later")
 @pytest.mark.parametrize("role", sample(["follower", "observer behind a follower"], long=["follower"]))
 def test_zookeeper_learner_answers_all_writes_beside_a_learner_with_many_watchers(tmp_path, role):
@@ -157,6 +159,7 @@ def reconfigure(client: KazooClient, joining: str | None, leaving: str | None, e
     wait_until(f"the members are {expected}", lambda: members(client) == expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("kind", "other"), [("java", "ours"), ("ours", "java")])
 def test_reconfig_join_lead_and_leave_in_mixed_ensemble(
     tmp_path: Path, kind: Kind, other: Kind, is_timed: bool
@@ -224,6 +227,7 @@ def leads(ensemble: MixedEnsemble, i: int) -> bool:
     return any(sign in ensemble.servers[i].output() for sign in ("new=leading", "Peer state changed: leading"))
 
 
+@pytest.mark.daily
 def test_abandoned_multi_does_not_answer_a_newer_write_under_a_java_leader(tmp_path):
     """ZooKeeper reports SESSIONMOVED inside the multi's transaction, and lets an empty multi succeed."""
     empty, moved = (request(1, Op.MULTI, multi(*parts)) for parts in ([], [(Op.DELETE, at("/missing"))]))

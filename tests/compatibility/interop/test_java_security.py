@@ -20,6 +20,7 @@ ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 SASL = ["quorum.auth.enableSasl=true", "quorum.auth.learnerRequireSasl=true", "quorum.auth.serverRequireSasl=true"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("protections", "other"),
     sample(product(("tls", "sasl", "tls+sasl"), ("ours", "java")), long=[("tls+sasl", "ours"), ("tls+sasl", "java")]),
@@ -86,6 +87,7 @@ def test_rolling_upgrade_to_tls_and_sasl_under_load(tmp_path: Path) -> None:
         assert load.check(trees[0]) == []
 
 
+@pytest.mark.daily
 @needs_java
 def test_observer_with_lowest_id_joins_when_sasl_is_required(tmp_path: Path) -> None:
     """ZooKeeper up to 3.8.4 and 3.9.3 does not authenticate when it connects to an observer (ZOOKEEPER-4886)."""

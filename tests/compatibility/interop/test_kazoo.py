@@ -254,6 +254,7 @@ def test_concurrent_sequential_nodes_are_unique_and_ordered(ensemble: Served) ->
         client.close()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.interop
 def test_pipelined_reads_see_own_writes(zk: KazooClient, base: str) -> None:
     """A pipelined read sees every earlier write of its session (client-protocol §20.1)."""
@@ -269,6 +270,7 @@ def test_pipelined_reads_see_own_writes(zk: KazooClient, base: str) -> None:
         assert stat.version == i + 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.interop
 def test_sync_makes_remote_writes_visible(ensemble: Served, base: str, zk: KazooClient) -> None:
     writer = ensemble.client()

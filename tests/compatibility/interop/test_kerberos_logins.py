@@ -244,6 +244,7 @@ def expire_ticket(kdc):
     time.sleep(2.1)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -287,6 +288,7 @@ def test_expired_ticket_fails_only_the_attempts_until_the_next_kinit(servers, kd
         assert not handle.lost, "too slow"
 
 
+@pytest.mark.daily
 def test_client_without_a_ticket_does_not_keep_its_session_alive(servers, kdc):
     with (
         open_client(servers.hosts) as observer,
@@ -303,6 +305,7 @@ def test_client_without_a_ticket_does_not_keep_its_session_alive(servers, kdc):
         assert list_identities(client) == [CLIENT]
 
 
+@pytest.mark.daily
 def test_frozen_kdc_occupies_one_thread_per_host_and_only_delays_the_login(servers, kdc):
     with ExitStack() as stack:
         with kdc.frozen():
@@ -451,6 +454,7 @@ def test_library_selects_the_cache_of_the_servers_realm(servers, kdc, account, m
         assert log_in(servers.host(1), f"zookeeper/zk1.test@{REALM}") == [account.principal]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", ["slow KDC", "refused key"])
 def test_new_clients_never_guess_the_default_cache_of_another_realm(
     servers, kdc, account, monkeypatch, tmp_path, fault
@@ -470,6 +474,7 @@ def test_new_clients_never_guess_the_default_cache_of_another_realm(
         assert [list_identities(each) for each in clients] == [[account.principal]] * 2
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("kind", ["FILE", "DIR"])
 def test_new_process_needs_no_kdc_if_any_server_has_a_cached_ticket(servers, kdc, account, monkeypatch, tmp_path, kind):
     use_cache(monkeypatch, kind, tmp_path)
@@ -503,6 +508,7 @@ def test_client_keeps_its_principal_after_a_foreign_kinit(
         assert list_identities(client) == [account.principal]
 
 
+@pytest.mark.daily
 def test_command_tries_an_outdated_key_once(servers, account, auth_file):
     correct_keytab = account.change_key()
 
@@ -518,6 +524,7 @@ def test_command_tries_an_outdated_key_once(servers, account, auth_file):
     assert account.count_failures() == 1
 
 
+@pytest.mark.daily
 def test_running_clients_renew_their_ticket_and_try_a_replaced_key_once(
     servers, account, monkeypatch, tmp_path, caplog
 ):
@@ -541,6 +548,7 @@ def test_running_clients_renew_their_ticket_and_try_a_replaced_key_once(
     assert account.count_failures() == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_kinit", [False, True])
 def test_renewal_replaces_the_systems_ticket_unless_it_is_from_kinit(servers, account, tmp_path, has_kinit):
     """Other programs may need the options of ``kinit``, which a ticket from the keytab lacks."""
@@ -554,6 +562,7 @@ def test_renewal_replaces_the_systems_ticket_unless_it_is_from_kinit(servers, ac
     assert ("Flags: F" in call("klist", "-f")) == has_kinit
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("host", ["zk1.test", "unknown.test"])
 @pytest.mark.parametrize("kind", ["FILE", "DIR"])
 def test_new_clients_do_not_repeat_a_renewal_that_the_library_hides(
@@ -601,6 +610,7 @@ def test_refused_key_is_tried_seven_times_in_a_day_and_again_when_the_file_chang
     assert account.count_failures() == 9
 
 
+@pytest.mark.daily
 def test_disabled_account_is_retried_after_seconds(servers, account):
     account.modify("-allow_tix")
     with open_client(servers.hosts, wait=False) as client:
@@ -609,6 +619,7 @@ def test_disabled_account_is_retried_after_seconds(servers, account):
         assert list_identities(client) == [account.principal]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
@@ -644,6 +655,7 @@ def outdate_keytab(servers, kdc):
         kdc.add_keytab(f"zk{i}.test", f"zookeeper/zk{i}.test")
 
 
+@pytest.mark.daily
 def test_client_ends_only_if_every_server_rejects_it(servers, outdate_keytab, auth_file):
     outdate_keytab(1)
     with open_client(servers.hosts) as client:
@@ -661,6 +673,7 @@ def test_client_ends_only_if_every_server_rejects_it(servers, outdate_keytab, au
     assert (code, "keytab" in errors, "password" in errors) == (6, True, False), errors
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("is_one_name", [False, True])
 def test_only_reachable_server_rejects_the_client_and_lets_its_session_expire(servers, outdate_keytab, is_one_name):
     outdate_keytab(1)
@@ -730,6 +743,7 @@ class ClosedDuringLogin(ByteStream):
         await self._stream.aclose()
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("error", [anyio.EndOfStream, anyio.BrokenResourceError])
 def test_connections_that_are_closed_during_the_login_do_not_keep_the_session_alive(servers, error):
     """ZooKeeper 3.4 rejects a ticket by closing the connection. A restart does that too, but not repeatedly."""

@@ -108,6 +108,7 @@ def run(place, program, line):
     return done.returncode, done.stdout, done.stderr, place.client.exists("/b") and place.client.get("/b")[0]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("line", sample(list(CASES), long=[f"get /a {CONNECTIONS['secure']}", "ls --unknown"]))
 def test_lazy_imports_change_no_result(place, line):
     lazy = run(place, LAZY, line)

@@ -222,6 +222,7 @@ def history_queries(server):
     watcher.reset()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "grow",
     [

@@ -104,6 +104,7 @@ def scrape_every_role(kind, folder):
     return scraper.types
 
 
+@pytest.mark.daily
 def test_every_value_has_one_type_which_is_zookeepers(tmp_path):
     ours, theirs = (scrape_every_role(kind, tmp_path / kind) for kind in ("ours", "java"))
     assert {name: types for name, types in ours.items() if len(types) > 1} == {}

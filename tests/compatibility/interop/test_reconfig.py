@@ -167,7 +167,7 @@ def test_grow_from_one_to_three_servers(tmp_path: Path) -> None:
         client.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.timeout(240)
 def test_replace_dead_server(tmp_path: Path) -> None:
     three = (1, 2, 3)
@@ -216,7 +216,7 @@ def test_wiped_majority_does_not_overwrite_surviving_data(tmp_path: Path) -> Non
         client.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.timeout(240)
 def test_wiped_and_lagging_peers_wait_for_up_to_date_peer(tmp_path: Path) -> None:
     """One server lags and another has lost its disk; both wait for the server with the complete history."""

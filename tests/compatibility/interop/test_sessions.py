@@ -26,7 +26,7 @@ def mortal() -> Iterator[EnsembleInside]:
         yield started
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_session_moves_when_its_peer_is_killed(mortal: EnsembleInside) -> None:
     home = mortal.followers()[0]
     client = KazooClient(
@@ -51,7 +51,7 @@ def test_session_moves_when_its_peer_is_killed(mortal: EnsembleInside) -> None:
     client.close()
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_session_survives_a_leader_change(mortal: EnsembleInside) -> None:
     leader = mortal.leader()
     client = mortal.client(next(i for i in mortal.ids if i != leader), timeout_s=4)

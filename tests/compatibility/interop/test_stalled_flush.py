@@ -135,6 +135,7 @@ def test_curator_lock_finds_its_znode(relay, witness, classes, tmp_path):
         curator.stop()
 
 
+@pytest.mark.daily
 def test_set_does_not_deny_its_change(relay, witness, tmp_path):
     value = b"x" * (LARGE_VALUE_BYTES + 1)
     (tmp_path / "value").write_bytes(value)
@@ -144,6 +145,7 @@ def test_set_does_not_deny_its_change(relay, witness, tmp_path):
     assert (data == value, stat.version) == (True, 1)
 
 
+@pytest.mark.daily
 def test_import_recognizes_its_change(relay, witness, tmp_path):
     witness.create(f"{PATH}/source", b"imported")
     run_command(relay, "export", f"{PATH}/source", tmp_path / "export").check_returncode()

@@ -30,6 +30,7 @@ QUICK = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 @pytest.mark.skipif(
     not building.is_installed(), reason="run python -m tests.compatibility.interop.upstream_suite --install"

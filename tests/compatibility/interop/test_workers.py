@@ -82,6 +82,7 @@ def service(place):
         yield Service(f"{place.hosts}/{uuid4().hex}", stack)
 
 
+@pytest.mark.daily
 @on_one_server
 def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, previous):
     jobs = []
@@ -120,6 +121,7 @@ def test_rolling_upgrade_and_then_new_items_and_a_fatal_job(service, previous):
     service.wait_for_shares(**{survivor: "stuvwxyz" if survivor == "c" else "uvwxyz"})
 
 
+@pytest.mark.daily
 @on_one_server
 @pytest.mark.parametrize("first", ["earlier", "current"])
 def test_members_change_their_lists_beside_workers_that_cannot(first, service, previous):
@@ -152,6 +154,7 @@ def test_members_change_their_lists_beside_workers_that_cannot(first, service, p
     service.wait_for_loads(3, 3)
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_kazoo_ignores_counts_and_dead_letters(service):
     theirs, ours = service.connect_kazoo().LockingQueue("/jobs"), Queue(service.client, "/jobs", max_deliveries=2)
@@ -171,6 +174,7 @@ def test_kazoo_ignores_counts_and_dead_letters(service):
     assert [service.client.get_children(f"/jobs/{name}") for name in ("entries", "taken", "dead")] == [[], [], []]
 
 
+@pytest.mark.sampled(1)
 @on_one_server
 def test_members_follow_kazoo_while_it_is_present(service):
     for name in "ac":

@@ -29,6 +29,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreeZookeeper
         yield started
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 def test_transcript_matches_zookeeper_recording(script: Path, servers: ThreeZookeepers, tmp_path: Path) -> None:
     ours = tmp_path / "ours.txt"

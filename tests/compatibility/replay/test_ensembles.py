@@ -111,6 +111,7 @@ def running(settings: dict[str, Any], folder: Path) -> Iterator[Servers]:
         servers.kill()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "scenario", sample(SCENARIOS, long=["no-digest", "reconfig", "restart-snap-epoch", "restart-trunc"])
 )

@@ -267,6 +267,7 @@ def test_entrypoint_names_a_directory_that_it_cannot_create(tmp_path, name):
     assert str(tmp_path / "file") in done.stderr
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("other_data", "is_refused"),
@@ -346,6 +347,7 @@ FOREIGN_AND_OFFICIAL = [
 ]
 
 
+@pytest.mark.sampled(26)
 @pytest.mark.slow
 @pytest.mark.parametrize("beside", ["nothing", "official variables", "mounted configuration"])
 @pytest.mark.parametrize(("foreign", "official"), FOREIGN_AND_OFFICIAL)
@@ -388,6 +390,7 @@ def test_entrypoint_runs_given_command():
     assert done.stdout == b"here\n"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("moment_ms", sample([0, 10, *range(50, 2001, 50)], quick=[0, 10, 50, 300, 1200], long=6))
 @pytest.mark.slow
 def test_sigterm_stops_container_at_any_time(tmp_path, moment_ms):

@@ -74,6 +74,7 @@ def zookeeper():
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kazoo", ROWS)
 def test_row_works_as_shown(zookeeper, kazoo):
     assert kazoo in CHECKS, "this row has no check"

@@ -126,6 +126,7 @@ def test_links_resolve(page: str) -> None:
             assert not anchor or anchor in anchors(file.read_text()), target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_referenced_files_and_methods_exist(page: str) -> None:
     text = read_without_docstrings(page)

@@ -92,6 +92,7 @@ RIVALS = {"alone": None, "other-writer": (100, "other", b"1"), "earlier-attempt"
 """An update that commits at the moment of the fault. The writer's own earlier attempt can commit that late too."""
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("fault", "rival"),
     sample(product(("none", "cut", "expiry", "crash"), RIVALS), long=[("cut", "other-writer")]),
@@ -129,6 +130,7 @@ def test_fault_before_and_after_each_request(fault, rival, place, operator, add_
     assert tested >= 2 * 7, "ensure makes four requests, which two reads and the transaction follow"
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_update_that_checks_a_lock_is_repeated_under_the_next_lock(is_applied, operator, add_once, monkeypatch):

@@ -38,6 +38,7 @@ def test_no_block_escapes_the_tests(page):
         )
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("program", sample(PROGRAMS, quick=list(PROGRAMS)[::4]))
 @pytest.mark.slow
 def test_program_runs(program, tmp_path):

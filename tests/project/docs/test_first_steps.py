@@ -89,6 +89,7 @@ def test_readme_in_a_new_checkout(tmp_path_factory):
     follow_readme(user.directory)
 
 
+@pytest.mark.daily
 def test_readme_after_the_tutorials_installation(installed):
     assert f"`{blocks(TUTORIAL, 'sh')[0].splitlines()[-1]}`" in read(README)
     follow_readme(installed.parents[1])

@@ -248,11 +248,13 @@ def run_restart(name, outage_s, directory, stack):
     return deployment.find_late_steps(STEP_INTERVALS_S)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("name", sample(HOLDERS, long=["child-process"]))
 def test_cut_off_holder_starts_no_work_after_its_successor(name, tmp_path, stack):
     assert run_partition(name, tmp_path, stack) == []
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("name", sample([*HOLDERS, "discovery"], long=["election"]))
 def test_ctrl_c_ends_the_holder_while_the_servers_are_down(name, tmp_path, stack):
     deployment = begin_outage(name, tmp_path, stack)
@@ -264,6 +266,7 @@ def test_ctrl_c_ends_the_holder_while_the_servers_are_down(name, tmp_path, stack
     assert deployment.list_steps() == steps, "a child process has outlived the program"
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("name", "outage_s"), sample(product(HOLDERS, (OUTAGE_S, 2 * OUTAGE_S)), long=[("scheduled", OUTAGE_S)])
 )

@@ -235,6 +235,7 @@ MAINTAINING = [
 ]
 
 
+@pytest.mark.daily
 @pytest.mark.namespaces
 @pytest.mark.realtime
 @pytest.mark.timeout(900)

@@ -51,6 +51,7 @@ def test_three_servers_over_tcp_and_then_over_websocket(user):
         user.replay(use_again)
 
 
+@pytest.mark.daily
 def test_demo_takes_the_default_ports_if_they_are_free(user):
     with user.start(f"{ROOT}/ops/demo >first.log 2>&1") as first:
         user.wait_logged("first.log", "Clients connect to 127.0.0.1:2181,")

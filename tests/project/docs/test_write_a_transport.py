@@ -74,6 +74,7 @@ def test_local_ensemble_runs_over_the_example(tmp_path):
     assert (tmp_path / "peers.toml").read_text().count('"unix://') == 6
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("extra", ["", SASL], ids=["open", "peer_sasl"])
 def test_ensemble_fails_over_with_the_example(tmp_path, extra):
     with Ensemble(tmp_path, extra=extra) as ensemble:

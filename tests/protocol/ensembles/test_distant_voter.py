@@ -36,6 +36,7 @@ async def measure_start(disks, delay_ms, jitter_ms, flush_ms, within_s=20):
         return await recover(ensemble, ensemble.network, start, random.Random(1), within_s=within_s)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(("disks", "delay_ms", "jitter_ms", "flush_ms"), sample(STARTS, quick=QUICK, long=IN_CI))
 def test_distant_voter_with_the_last_write_serves_within_20_seconds(disks, delay_ms, jitter_ms, flush_ms):
     assert run(1, measure_start, disks, delay_ms, jitter_ms, flush_ms) <= 20
@@ -72,6 +73,8 @@ async def measure_leader_change(change, voters, settings):
         return trio.current_time() - began
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("settings", [{}, TICKS], ids=["default timeouts", "short timeouts"])
 @pytest.mark.parametrize("voters", [3, 5])
 @pytest.mark.parametrize(

@@ -96,6 +96,7 @@ EMPTIED = {"-".join(map(str, (voters, *ids))): (voters, ids) for voters, ids in 
 ]}  # fmt: skip
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("wait_ms", [WAIT_MS, -1])
 @pytest.mark.parametrize("absence", ["stale for 20 s", "stale for 45 s", "stale both ways", "down"])
 @pytest.mark.parametrize("name", sample(EMPTIED, long={"3-1-2", "5-3-4-5"}))
@@ -138,6 +139,7 @@ async def test_survivor_that_stays_away_for_longer_than_the_wait_is_ignored(wait
     await start_without_survivor(-1)
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("has_data", [True, False], ids=["survivor", "empty"])
 @pytest.mark.parametrize("late", [1, 3])
 @pytest.mark.parametrize("half_seconds", sample(range(1, 2 * TERM_S), long={1, 4, 5, 40, 41, 42, 43}))
@@ -173,6 +175,8 @@ async def test_late_voter_delays_the_first_start_only_if_a_wait_is_set(wait_ms, 
         assert await measure_start(ensemble, 3, within_s=5) is not None
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("wait_ms", WAITS_MS)
 @pytest.mark.parametrize("has_proxy", [False, True])
 @pytest.mark.parametrize(("voters", "quorum"), [(3, (1, 2)), (5, (2, 4, 5))])
@@ -199,6 +203,7 @@ async def test_restart_begins_the_wait_again(autojump_clock):
         assert await measure_start(ensemble, 1, 2, within_s=WAIT_MS / 1000 + TERM_S) >= WAIT_MS / 1000
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("wait_ms", [WAIT_MS, 1 << 62, -1])
 @pytest.mark.parametrize("server", [1, 2], ids=["follower", "leader"])
 async def test_report_names_the_missing_voters_and_the_end_of_the_wait(server, wait_ms, autojump_clock):
@@ -217,6 +222,8 @@ async def test_report_names_the_missing_voters_and_the_end_of_the_wait(server, w
         assert 20 <= datetime.fromisoformat(end).replace(tzinfo=UTC).timestamp() - wall_s <= 23
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("wait_ms", WAITS_MS)
 @pytest.mark.parametrize("voters", [1, 3])
 async def test_empty_voters_name_the_running_observer_that_has_the_data(voters, wait_ms, autojump_clock):
@@ -258,6 +265,8 @@ async def test_serving_server_advises_removing_a_limit_from_its_file(has_file, w
 # Founders without a transaction
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("wait_ms", WAITS_MS)
 @pytest.mark.parametrize(("idle", "emptied"), [((3,), 1), ((1,), 3), ((4, 5), 1), ((1, 2), 5)])
 async def test_founders_without_a_transaction_wait_beside_an_emptied_voter(idle, emptied, wait_ms, autojump_clock):
@@ -274,6 +283,8 @@ async def test_founders_without_a_transaction_wait_beside_an_emptied_voter(idle,
         await assert_recovers(ensemble)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("wait_ms", [0, 10_000])
 @pytest.mark.parametrize("voters", [3, 5])
 async def test_all_voters_finish_a_first_start_that_was_interrupted_after_any_flush(voters, wait_ms, autojump_clock):

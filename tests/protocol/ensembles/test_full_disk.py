@@ -141,6 +141,7 @@ async def test_writes_require_quorum_with_free_space(autojump_clock: MockClock) 
         assert not events_of(ensemble, DiskIsFull)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_peer_with_full_disk_rejoins_when_space_is_freed(role: str, autojump_clock: MockClock) -> None:
@@ -188,6 +189,7 @@ async def test_standalone_server_recovers_when_space_is_freed(autojump_clock: Mo
             await client.create("/again")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("tree_share", [0.01, 0.2])

@@ -62,7 +62,7 @@ async def _cut_power(ensemble: MemoryEnsemble, peer: int | None, after_s: float)
         ensemble.power_off(peer)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.long)])
 def test_handovers_under_faults_keep_invariants(first: int) -> None:
     made = [run(seed, _hand_over, seed) for seed in range(first, first + (5 if first else 1))]

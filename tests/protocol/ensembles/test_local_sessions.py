@@ -94,6 +94,7 @@ async def test_ephemerals_are_rejected_without_upgrading(kind: str, autojump_clo
         assert (await assert_all_equal(ensemble)).ephemerals == {}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("way", ["create", "create2", "multi"])
@@ -155,6 +156,7 @@ async def test_upgrade_through_observer_master(autojump_clock: MockClock) -> Non
         assert (await assert_all_equal(ensemble)).ephemerals == {}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("upgraded", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.slow

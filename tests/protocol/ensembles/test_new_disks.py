@@ -50,6 +50,7 @@ async def test_checker_detects_lost_writes_when_all_disks_are_wiped(autojump_clo
     assert await _broken(partial(_new_disks, 1, 2, 3, declared=True)) == "acknowledged writes survive every leader"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("gone", [2, 3])
 @pytest.mark.parametrize("restarted", [False, True])
 async def test_founder_without_transactions_waits_beside_first_time_voter(

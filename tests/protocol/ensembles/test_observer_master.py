@@ -103,6 +103,7 @@ async def test_observer_session_reads_own_writes_and_syncs(autojump_clock: MockC
                     assert b"mine" in answers[3].body
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "way",
@@ -194,6 +195,7 @@ async def test_reordered_revalidations_do_not_hang_client(autojump_clock: MockCl
             assert (await third.reply()).err == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("victim", ["master", "leader"])
 @pytest.mark.slow
 async def test_observer_session_survives_master_or_leader_loss(victim: str, autojump_clock: MockClock) -> None:

@@ -13,6 +13,7 @@ from trioquorum.wire.records import ConnectRequest, Op, PathVersionRequest
 from trioquorum_transports.memory import MemoryNetwork
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("op", [Op.NOTIFICATION, Op.CHECK, Op.ERROR, Op.CREATE_SESSION, 10, 23, 99, 108, -2])
 @pytest.mark.parametrize("leads", [True, False])
 async def test_invalid_opcode_is_rejected_and_disconnects(op: int, leads: bool, autojump_clock: MockClock) -> None:

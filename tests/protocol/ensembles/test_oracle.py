@@ -60,6 +60,7 @@ async def test_oracle_lets_follower_take_over_alone(autojump_clock: MockClock) -
         assert {"/before", "/alone", "/together"} <= set(tree.nodes)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["crash", "partition"])
 async def test_oracle_lets_leader_commit_outstanding_writes_alone(way: str, autojump_clock: MockClock) -> None:

@@ -36,6 +36,7 @@ def disk_at(epoch: int, counter: int) -> MemoryDisk:
     )
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("victims", ["nobody", "followers", "leaders"])
 async def test_ensemble_starts_new_epoch_on_zxid_rollover(victims: str, autojump_clock: MockClock) -> None:

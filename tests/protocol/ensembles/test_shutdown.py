@@ -79,6 +79,7 @@ def assert_silent(network: MemoryNetwork) -> None:
     assert network._wires == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=MOMENTS[2::4]))
 async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clock: MockClock) -> None:
     remains = Remains()
@@ -103,6 +104,7 @@ async def test_cancellation_at_any_point_leaks_nothing(moment: int, autojump_clo
     remains.assert_none()
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=0))
@@ -110,6 +112,7 @@ async def test_peer_restarts_after_stop_at_any_point(victim: int, moment: int, a
     await _end_at(victim, moment, power_off=False)
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 3])
 @pytest.mark.parametrize("moment", sample(MOMENTS, quick=MOMENTS[::4], long=0))
@@ -117,6 +120,7 @@ async def test_peer_restarts_after_power_loss_at_any_point(victim: int, moment: 
     await _end_at(victim, moment, power_off=True)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("victim", "kind"), [*product([1, 3], [StateChanged, PhaseChanged, Established, Committed]), (3, Proposed)]
 )

@@ -44,6 +44,7 @@ async def measure_slowest_write(client):
     return slowest
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("round_trip_s", [0.0001, 0.0005, 0.002])
 def test_single_writer_does_not_wait_for_the_leaders_flush(role, round_trip_s):
@@ -56,6 +57,7 @@ def test_single_writer_does_not_wait_for_the_leaders_flush(role, round_trip_s):
     assert run(1, measure) == pytest.approx(round_trips * round_trip_s + FLUSH_S, abs=1e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("writers", [2, 8])
 def test_writers_share_one_flush_if_the_leaders_disk_is_only_slightly_slower(role, writers):

@@ -213,6 +213,7 @@ async def test_standalone_server_sweeps(autojump_clock: MockClock) -> None:
         assert await there(client, "/unused") == []
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("change", ["data", "ACL", "nothing"])
 @pytest.mark.parametrize("child", ["lock", "expired TTL", "deleted TTL"])
 async def test_changed_container_ends_only_with_an_expired_ttl_child(

@@ -32,6 +32,7 @@ class InFlight:
         self.most = max(self.most, len(self.observers))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mode", ["SNAP", "DIFF"])
 @pytest.mark.slow
 async def test_observers_above_sync_limit_retry_later(mode: str, autojump_clock: MockClock) -> None:

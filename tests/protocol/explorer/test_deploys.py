@@ -18,6 +18,7 @@ DEPLOYS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", sample(DEPLOYS, long=DEPLOYS.keys() - {"replace-1-of-3"}))
 def test_every_deploy_has_one_cluster_and_converges(name):
     result = search(DEPLOYS[name]())

@@ -6,6 +6,7 @@ from tests.protocol.explorer.outcomes import OutcomesModel
 from tests.protocol.explorer.search import Replay, search
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("writes", "connections"), [(2, 2), pytest.param(3, 3, marks=pytest.mark.slow)])
 def test_no_write_is_executed_twice_or_out_of_order(writes, connections):
     model = OutcomesModel(writes, connections)

@@ -18,6 +18,7 @@ MODELS = {
 NEED_TWO_ELECTIONS = {Rule.MOVE_IN_THE_NEW_EPOCH_CLOSES, Rule.ONLY_THE_NEXT_EPOCH_RESUMES}
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("name", sample(MODELS, quick=["three"], long=["three-two-elections", "five"]))
 def test_no_write_commits_twice_or_after_a_later_connection_has_read(name):
     result = search(MODELS[name])

@@ -44,6 +44,7 @@ def crash_at(ensemble: MemoryEnsemble, kind: type[Event], at: int, *victims: int
     return lambda: bool(done)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", [MembershipProposed, MembershipChanged])
 @pytest.mark.parametrize("witness", ["leader", "follower"])
 @pytest.mark.slow
@@ -275,6 +276,7 @@ async def test_pending_config_promotes_observers_at_election(autojump_clock: Moc
             await client.create("/a")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("stage", [LearnerSyncing, SyncReceived, LearnerSynced])
 @pytest.mark.slow
 async def test_reconfig_during_learner_sync(stage: type[Event], autojump_clock: MockClock) -> None:

@@ -97,6 +97,7 @@ async def test_removed_leader_hands_over(autojump_clock: MockClock) -> None:
         assert ensemble.leader() is None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("peer", ["leader", "follower"])
 async def test_demote_voter_to_observer_and_back(peer: str, autojump_clock: MockClock) -> None:
     """A voter becomes an observer and comes back, with the same data."""
@@ -206,6 +207,7 @@ async def test_reconfig_is_rejected_when_disabled(autojump_clock: MockClock) -> 
         assert {stored(ensemble, peer) == (None, None) for peer in (1, 2, 3)} == {True}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("port", ["quorum", "election", "client"])
 @pytest.mark.parametrize("which", ["leader", "follower"])
 @pytest.mark.slow

@@ -62,6 +62,7 @@ def write_as_version_0_2(fleet):
         files["origin"] = bytearray(json.dumps(origin).encode())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
 @pytest.mark.parametrize("command", [restored, recovered])
@@ -82,6 +83,7 @@ async def test_vote_of_a_lost_server_is_ignored(command, has_served, autojump_cl
         await fleet.check()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("upgraded", [False, True], ids=["own files", "files of 0.2.0"])
 async def test_deleted_membership_returns_neither_from_the_log_nor_from_a_removed_server(upgraded, autojump_clock):
@@ -161,6 +163,7 @@ async def test_proposal_that_zookeeper_files_kept_across_a_restore_is_ignored(tm
         assert not [it for it in fleet.ensemble.trace if isinstance(it.event, MembershipProposed)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("versioned", [(1,), (3,), (1, 2), (1, 2, 3)], ids=str)
 async def test_restored_servers_agree_if_some_have_a_dynamic_file(versioned, autojump_clock):
     """The version of a dynamic file is older than the restore, but the file is the one that has taken over."""

@@ -22,6 +22,7 @@ async def start_with_joiner(fleet, voters):
     return fleet.machine(9)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("role", ["participant", "observer"])
 @pytest.mark.parametrize("voters", [(1,), (1, 2, 3)], ids=str)
 async def test_joiner_that_is_listed_as_an_observer_gets_the_role_that_it_is_added_with(voters, role, autojump_clock):

@@ -53,6 +53,7 @@ async def start_in_turn(fleet, *groups):
         await trio.sleep(10)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("order", [[(3, 4, 5), (1, 2)], [(1, 2), (3,), (4, 5)], [(1, 2, 3, 4, 5)]], ids=str)
 async def test_restored_servers_with_the_original_file_join_the_grown_ensemble(order, autojump_clock):
     async with open_fleet() as fleet:
@@ -64,6 +65,7 @@ async def test_restored_servers_with_the_original_file_join_the_grown_ensemble(o
         await fleet.check()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("is_dynamic", "order"), [(False, [(1, 2), (3,)]), (True, [(1, 2), (3,)]), (True, [(1, 3), (2,)])], ids=str
 )
@@ -112,6 +114,7 @@ async def test_recovered_server_whose_file_lacks_members_names_a_remedy_that_wor
         await fleet.check()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
 @pytest.mark.parametrize("disk", ["old", "empty", "resynced"])
 async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, has_served, autojump_clock):
@@ -137,6 +140,7 @@ async def test_longer_list_of_a_member_that_was_not_restored_is_ignored(disk, ha
         await fleet.write()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("has_served", [False, True], ids=["before the first term", "after it"])
 @pytest.mark.parametrize(
     ("backup", "missed"),
@@ -182,6 +186,7 @@ def find_reporters(fleet):
     return {it.peer for it in fleet.ensemble.trace if it.event.__struct_config__.tag == "second_leader"}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("reconfig_enabled", [False, True])
 @pytest.mark.parametrize("order", [[(3, 4, 5), (1, 2)], [(1, 2), (4, 5, 3)]], ids=str)
 async def test_two_leaders_are_logged_with_a_remedy_that_works(order, reconfig_enabled, autojump_clock):

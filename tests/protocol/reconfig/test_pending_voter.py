@@ -19,6 +19,7 @@ async def ignoring_failure(call, *arguments, **options):
         await call(*arguments, **options)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow
 def test_the_candidate_fetches_the_history_of_a_pending_voter(seed):

@@ -135,6 +135,7 @@ CASES = list(itertools.product(PROCEDURES, ORIGINS))
 REPORTED = [(change_address, "unused"), (grow, "0.1.0 after ZooKeeper 3.5.7")]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("procedure", "origin"), sample(CASES, quick=REPORTED[:1], long=[*REPORTED[1:], *CASES[2::6]]))
 async def test_procedure_gives_the_fault_tolerance_of_the_new_list(procedure, origin, autojump_clock):
@@ -149,7 +150,7 @@ async def test_procedure_gives_the_fault_tolerance_of_the_new_list(procedure, or
 ROLLING = [grow, shrink, change_address, promote_observers]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("procedure", sample(ROLLING, quick=[grow], long=ROLLING[1:]))
 async def test_no_link_is_reported_as_broken_between_the_restarts_of_a_slow_operator(procedure, autojump_clock):
     """``status --strict`` would fail, and the manual's rolling restart would wait for ever."""
@@ -170,6 +171,7 @@ async def test_no_link_is_reported_as_broken_between_the_restarts_of_a_slow_oper
         await procedure(site)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("listed", [(1, 2, 4), (1, 2, 3, 4)], ids=str)
 @pytest.mark.parametrize("origin", sample(["unused", "ZooKeeper", "0.1.0"], quick=["unused"], long=0))

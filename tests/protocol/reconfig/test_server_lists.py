@@ -30,6 +30,7 @@ async def assert_no_leader(ensemble):
     assert ensemble.leader() is None
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "enabled", "crash_s"),
@@ -83,6 +84,7 @@ async def test_initial_list_in_a_snapshot_counts_if_no_other_list_is_known(autoj
         assert [each.voters for each in ensemble.peers[1].former] == [set(THREE)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("reconfigured", [False, True])
 @pytest.mark.parametrize("restarts", [False, True])
@@ -149,6 +151,7 @@ async def test_first_change_survives_a_restart_although_it_replaces_every_addres
         await ensemble.wait_until(lambda: ensemble.leader() in (5, 6))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_established", [True, False])
 async def test_new_server_knows_the_list_that_a_pending_change_replaces(is_established, autojump_clock):
     """NEWLEADER has only the pending list. Without the other one, the new server could complete the change alone."""
@@ -212,6 +215,7 @@ async def test_only_a_server_that_was_started_with_an_outranked_file_reports_it(
         assert await site.problems(1) == [], "a rolling restart with the corrected file must be able to proceed"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["quorum", "election"])
 async def test_blocked_port_is_reported_until_it_is_free(kind, autojump_clock):
     async with open_site() as site:

@@ -85,6 +85,7 @@ def is_lost_tail(files, changes):
     return (changed(files, changes).get(name) or b"")[start:end] != files[name][start:end]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
 @pytest.mark.parametrize("source", ["trioquorum", "ZooKeeper"])
@@ -131,6 +132,7 @@ async def _join(files, log_apart):
         return operator.commands
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("log_apart", [False, True], ids=["one directory", "two directories"])
 @pytest.mark.parametrize(("part", "thorough"), [(0, False), *sample([(part, True) for part in range(PARTS)], long=0)])

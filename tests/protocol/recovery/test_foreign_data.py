@@ -65,6 +65,7 @@ def stray_files(other, kind):
 KINDS = ("snapshot", "snapshot and log", "all")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "copied_in"), [*((kind, False) for kind in KINDS), ("all", True)])
 def test_newer_files_of_another_ensemble_on_one_member_do_not_replace_the_data(kind, copied_in):

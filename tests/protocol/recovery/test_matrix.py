@@ -103,6 +103,7 @@ def further_combinations(others):
                 yield first, *rest
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("combination", "thorough"),
@@ -117,6 +118,7 @@ def test_further_states_with_the_others(combination, thorough, impatient):
         play(*case)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 @pytest.mark.parametrize("state", [WITHOUT_ORIGIN, "current", "behind", "restored", "imported"])
 def test_data_without_a_cluster_id_is_kept_apart_from_other_data(state):
@@ -173,6 +175,7 @@ def draw_five_disks(count):
 FIVE_DISKS = list(draw_five_disks(400))
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "thorough"), [*product(range(15), [False]), *sample(product(range(len(FIVE_DISKS)), [True]), long=0)]

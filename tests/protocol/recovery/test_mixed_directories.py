@@ -78,6 +78,7 @@ def mixed(other, data, side, alone=False):
     return own_files(alone) | {name: files[name] for name in (*DATA[data](files), *SIDE_FILES[side])}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.slow
 def test_foreign_tree_never_loads_as_a_complete_replica(alone):
@@ -102,6 +103,7 @@ def test_majority_keeps_its_data(other, data, side):
     play([own_files(), own_files(), mixed(other, data, side)], majority_serves_own_data)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("delay_s", [0.0, 1.0, 2.5])
 @pytest.mark.parametrize("foreign", [1, 3])
 def test_member_with_a_foreign_origin_does_not_keep_the_majority_from_electing(foreign, delay_s):
@@ -122,6 +124,7 @@ def test_member_with_a_foreign_origin_does_not_keep_the_majority_from_electing(f
     run(0, main)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("purged", [False, True])
 @pytest.mark.parametrize("terms", [(6, 3), (6, 0)])
 def test_data_that_zookeeper_has_continued_is_served(terms, purged):
@@ -172,6 +175,7 @@ async def all_serve_the_last_write(ensemble):
     assert all("/last" in peer.database.tree.nodes for peer in ensemble.peers.values())
 
 
+@pytest.mark.sampled(8)
 @pytest.mark.slow
 @pytest.mark.parametrize("lagging_id", [1, 3])
 @pytest.mark.parametrize("purged", list(product([False, True], repeat=3)), ids=str)
@@ -250,6 +254,7 @@ def test_restore_by_copying_the_files_of_a_lagging_member_can_be_undone():
     run(0, main)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("side", SIDE_FILES)
 @pytest.mark.parametrize("data", DATA)
 def test_commands_never_purge_own_files_in_favor_of_foreign_ones(data, side):
@@ -284,6 +289,7 @@ def test_standalone_server_is_never_sent_to_a_leader(removed, overwritten):
     assert [each for each in messages if "resync" in each or "leader" in each] == []
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("index", range(3))
 def test_verify_reports_a_missing_log_that_a_snapshot_covers(index, alone):

@@ -203,6 +203,7 @@ def cases():
     return sample(everything, quick=intact, long=100)
 
 
+@pytest.mark.sampled(26)
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "layout", "damage", "stray"), cases())
 def test_command_keeps_all_data_or_gives_working_advice(command, layout, damage, stray, tmp_path):

@@ -18,6 +18,7 @@ def disk_with(snapshots, *logs, epoch):
     return MemoryDisk(directory(snapshots, *logs) | {"currentEpoch": b"%d" % epoch, "acceptedEpoch": b"3"})
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("end", [E2, E2 + 1], ids=hex)

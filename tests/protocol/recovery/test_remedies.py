@@ -272,6 +272,7 @@ def refuse_in_a_command(files):
     return raised.value, files
 
 
+@pytest.mark.sampled(24)
 @pytest.mark.parametrize(
     ("remedy", "step", "role"),
     [
@@ -488,6 +489,7 @@ def in_a_thread(function, *arguments):
         return pool.submit(function, *arguments).result()
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize(("name", "step"), [(name, step) for name, case in WAITING.items() for step in case.steps])
 def test_remedy_of_a_waiting_member(name, step):
     case, intact = WAITING[name], CURRENT()

@@ -39,6 +39,8 @@ def backups(tmp_path):
     return [tmp_path / name for name in made]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("wiped", "pause_ms"), [(".", 5000), ("version-2", 0), ("version-2", -DAY_MS)])
 def test_every_restore_starts_above_all_earlier_epochs(wiped, pause_ms, backups, clock, tmp_path):
     data, seen = tmp_path / "data", 0
@@ -73,6 +75,7 @@ def test_recover_refuses_to_choose_between_ensembles():
         trio.run(restoring.plan_recovery, [one, other])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("missed", [(1,), (3,), (1, 2)])
 def test_restored_servers_do_not_follow_one_that_an_earlier_restore_started(missed, backups, clock, tmp_path):

@@ -94,6 +94,7 @@ async def _roll_back(how, peers, restarts):
             assert State.EXPIRED not in idle_states
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize(

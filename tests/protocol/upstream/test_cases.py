@@ -303,7 +303,7 @@ async def test_leader_loses_quorum_with_requests_in_flight(autojump_clock: MockC
         await assert_all_equal(ensemble)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_queued_requests_complete_or_fail_when_leader_stops(autojump_clock: MockClock) -> None:
     """Each request ends in order, with its result or a connection loss; successful writes are present afterwards."""
     async with open_ensemble(MemoryNetwork(), flush_latency_s=0.01) as ensemble:
@@ -332,6 +332,7 @@ async def test_queued_requests_complete_or_fail_when_leader_stops(autojump_clock
         assert done <= set(tree.nodes)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["written", "sent"])
 async def test_multis_during_snapshot_sync_are_atomic(way: str, autojump_clock: MockClock) -> None:

@@ -232,6 +232,7 @@ def conversation(rng: random.Random) -> bytes:
     return b"".join(frames)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow
 async def test_standalone_survives_mutated_traffic(seed: int) -> None:
@@ -239,6 +240,7 @@ async def test_standalone_survives_mutated_traffic(seed: int) -> None:
         await talk(server, seed, 150)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_ensemble_survives_mutated_traffic(seed: int) -> None:
@@ -277,6 +279,7 @@ async def talk(server: Server, seed: int, conversations: int) -> None:
     assert await server.figure("packets_received") > conversations, "most get past the handshake"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_random_frames_after_handshake(seed: int) -> None:

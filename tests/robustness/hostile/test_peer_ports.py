@@ -162,6 +162,7 @@ async def test_unlisted_learner_is_synced_without_affecting_quorum(sid: int, kin
         assert changes(ensemble) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epoch", [0, 1, 2**31 - 2, 2**31 - 1, -1, -(2**31)])
 async def test_learner_with_higher_epoch_does_not_unseat_leader(epoch: int) -> None:
     """Once the epoch is established, claiming a higher one does not make the leader step down."""
@@ -175,6 +176,7 @@ async def test_learner_with_higher_epoch_does_not_unseat_leader(epoch: int) -> N
         assert changes(ensemble) == before
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("zxid", [0, 1, -1, 2**32, 2**62, 2**63 - 1, -(2**63)])
 async def test_learner_with_arbitrary_zxid_does_not_disrupt_ensemble(zxid: int) -> None:
     async with quorum() as ensemble:
@@ -232,6 +234,7 @@ async def test_learner_protocol_violation_does_not_disrupt_ensemble(name: str) -
         await link.aclose()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_learner_packets_do_not_disrupt_ensemble(seed: int) -> None:
     """Packets have known types and arbitrary bodies; requests use every opcode, also for other clients' sessions."""

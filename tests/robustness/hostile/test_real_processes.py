@@ -142,6 +142,7 @@ def memory(ensemble: Ensemble) -> dict[int, int]:
     return {i: rss_bytes(process.pid) for i, process in ensemble.processes.items()}
 
 
+@pytest.mark.daily
 def test_leader_survives_half_open_connection_flood(ensemble: Ensemble, attack: Attack) -> None:
     before = memory(ensemble)
     leader = ensemble.leader()
@@ -199,6 +200,7 @@ def test_unread_replies_use_bounded_memory(ensemble: Ensemble, attack: Attack) -
     assert max(grown(ensemble, before).values()) < 128 << 20
 
 
+@pytest.mark.daily
 def test_unread_watch_events_use_bounded_memory(ensemble: Ensemble, attack: Attack) -> None:
     home = ensemble.followers()[0]
     writer = attack.clients[home]

@@ -90,6 +90,7 @@ async def may_converse(server, route, protocol, token, login, tls):
         return False
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("level", CALLERS)
 async def test_each_level(tmp_path, level):
     (routes, others), rank = list_routes(tmp_path), list(CALLERS).index

@@ -196,6 +196,7 @@ def test_secrets_are_passed_and_read_as_plain_strings(tmp_path):
     assert "root:hash" not in repr(config)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("write", [write_peers_toml, write_zoo_cfg])
 def test_errors_in_damaged_files_do_not_quote_secrets(tmp_path, write):
     path, errors = write(tmp_path, range(1, 11)), {}

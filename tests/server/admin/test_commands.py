@@ -215,6 +215,7 @@ def test_handover_command_transfers_leadership(ensemble: Administered) -> None:
     assert (again.exit_code, again.output) == (0, f"peer {successor} leads\n")
 
 
+@pytest.mark.slow
 def test_handover_command_leaves_no_request_in_flight(ensemble: Administered, monkeypatch) -> None:
     """A request that ended with the process could abort a TLS handshake, which raises an alert."""
     fetch_term, in_flight = admin_client._fetch_term, set()
@@ -273,6 +274,7 @@ def test_shed_connections_requires_root_permissions(ensemble: Administered) -> N
         client.close()
 
 
+@pytest.mark.daily
 def test_snapshot_command_is_authenticated_and_rate_limited(ensemble: Administered, tmp_path: Path) -> None:
     assert ensemble.ask(2, "GET", "/commands/snapshot")[0] == 401
     status, headers, body = ensemble.ask(2, "GET", "/commands/snapshot", headers=ROOT)
@@ -317,7 +319,7 @@ def connected(port: int) -> KazooClient:
     return client
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_restore_reverts_ensemble_to_snapshot(tmp_path: Path) -> None:
     with Administered(tmp_path) as ensemble:
         ensemble.start().wait_serving()

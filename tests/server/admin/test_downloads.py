@@ -48,6 +48,7 @@ async def parse(body):
     return tree
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["", "gz"])
 @pytest.mark.parametrize(("peers", "source"), [(1, 1), (3, 1), (3, 3)])
 async def test_download_has_whole_transactions(peers, source, compression, autojump_clock):

@@ -68,7 +68,7 @@ def events_in(frames: list[EventFrame]) -> list[Event]:
     return [event for frame in frames if (event := convert_event(frame.fact)) is not None]
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_feed_reports_election_after_leader_is_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, page), controls(page) as hand:
         leader = await role_of(specs, "leading")
@@ -133,7 +133,7 @@ async def test_controls_pause_and_partition_peers(tmp_path: Path) -> None:
                 assert isinstance(await hand.read(), Problem)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_client_session_over_websocket(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, _):
         leader = await role_of(specs, "leading")
@@ -183,7 +183,7 @@ async def play(owner: Client, guest: Client) -> None:
     assert changed[0].path == "/open"
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_monitor_commands_report_ensemble_state(tmp_path: Path) -> None:
     async with running(tmp_path) as (specs, _):
         leader = await role_of(specs, "leading")

@@ -323,7 +323,7 @@ async def test_exceeding_request_rate_closes_feed(tmp_path: Path) -> None:
 # ``trioquorum simulate --record``: what is written is what happened, and the run is the same one.
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_recording_contains_all_trace_events() -> None:
     plan = Choice(peers=3, safety_s=5).plan(7)
     lines: list[str] = []
@@ -361,7 +361,7 @@ def test_recording_size_is_bounded() -> None:
     assert [frame.frame["mono_us"] for frame in frames] == [1_500_000] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_simulate_record_writes_recording(tmp_path: Path) -> None:
     file = tmp_path / "run.tq"
     words = ["simulate", "--seed", "3", "--peers", "3", "--minutes", "0.05", "--record", str(file)]

@@ -61,6 +61,7 @@ def fetch_entries(
     return found
 
 
+@pytest.mark.daily
 def test_every_peer_reports_all_changes(ensemble: Administered) -> None:
     for i in ensemble.ids:
         wait_until("it has all", lambda i=i: len(fetch_entries(ensemble, i, "history?path=/app")) == 2)
@@ -78,6 +79,7 @@ def test_history_includes_client_address_and_identity(ensemble: Administered) ->
     assert who == "digest:ann:x"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("query", ["history?path={}", "tree?path={}&at=0s"])
 @pytest.mark.parametrize(("then", "now"), [("r", "r"), ("ra", "r"), ("r", "ra"), ("ra", "ra")])
 @pytest.mark.long
@@ -112,7 +114,7 @@ def all_named(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return changes if all(each.get("client", "").startswith("127.0.0.1:") for each in changes) else []
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_history_merges_client_info_from_all_peers(ensemble: Administered, tmp_path: Path) -> None:
     for i in ensemble.ids:
         client = ensemble.client(i)
@@ -153,7 +155,7 @@ def test_later_login_is_not_credited_with_earlier_writes(ensemble: Administered)
         wait_until("each write has its writer", lambda order=order: list_writers(order) == expected)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_hung_peer_does_not_block_history(ensemble: Administered, monkeypatch: pytest.MonkeyPatch) -> None:
     clients = [ensemble.client(2), ensemble.client(3)]
     clients[0].create("/unheld")
@@ -213,6 +215,7 @@ def test_past_tree_is_filtered_by_acls(ensemble: Administered) -> None:
     }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("query", "status"),
     [
@@ -234,6 +237,7 @@ def test_cross_site_history_request_is_forbidden(ensemble: Administered) -> None
     assert ensemble.ask(1, "GET", "/commands/history", headers={"Sec-Fetch-Site": "cross-site"})[0] == 403
 
 
+@pytest.mark.daily
 def test_history_follow_survives_leader_change(ensemble: Administered, tmp_path: Path) -> None:
     follower = ensemble.followers()[0]
     url = f"http://127.0.0.1:{ensemble.admin[follower]}"

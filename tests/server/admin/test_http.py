@@ -60,6 +60,7 @@ async def exchange(stream, data):
     return await answer_of(stream)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("path", ["/short", "/long"])
 @pytest.mark.parametrize("size", [0, 1, LIMIT, LIMIT + 1, 100_000])
 @pytest.mark.parametrize("chunk_size", [0, 1000, 70_000])

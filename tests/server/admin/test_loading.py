@@ -64,6 +64,7 @@ async def start_with_admin_ports(ensemble):
     return admins
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("has_proposal", [False, True], ids=["rejoins by DIFF", "rejoins by TRUNC"])
 def test_snapshot_that_outlives_its_role_is_neither_returned_nor_kept(has_proposal):

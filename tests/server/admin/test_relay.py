@@ -86,6 +86,7 @@ async def test_path_selects_the_member(servers, member):
     assert await read_peer(servers, member, "feed") == member
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("token", ["", "a-wrong-token", "another-long-token"])
 @pytest.mark.parametrize("route", ROUTES)
 async def test_caller_without_the_token_gets_nothing(servers, route, token):

@@ -28,8 +28,8 @@ def ensemble(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Administered]
         yield servers
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.slow
 def test_top_reports_busiest_clients_and_paths_across_peers(ensemble: Administered) -> None:
     writer, reader = ensemble.client(1), ensemble.client(2)
     writer.create("/written", b"")

@@ -35,6 +35,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "compressed"), sample(product(FAULTS, (False, True)), quick=[("no memory", True)]))
 async def test_failed_upload_leaves_nothing_behind(fault, compressed, autojump_clock, no_collector, monkeypatch):
@@ -63,6 +64,7 @@ async def test_failed_upload_leaves_nothing_behind(fault, compressed, autojump_c
         assert (await site.upload(snapshot()))[0] == 429
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(("free_mib", "upload_mib"), [(44, 8), (20, 8), (1, 1), (-5, 1)])
 async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_mib, autojump_clock, no_collector):
@@ -73,6 +75,7 @@ async def test_upload_that_fits_is_accepted_inside_the_reserve(free_mib, upload_
         assert (await site.upload(body))[0] == 200
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("zxid", [1, 0x5_0000_0002])

@@ -197,7 +197,7 @@ async def watch(server: Server, count: int) -> AsyncRaw:
     return client
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_slow_reader_receives_complete_long_response() -> None:
     async with running() as server:
         await watch(server, 20_000)
@@ -209,6 +209,7 @@ async def test_slow_reader_receives_complete_long_response() -> None:
         assert answer.endswith(b"\n\n")
 
 
+@pytest.mark.slow
 async def test_slow_reader_receives_all_replies_before_close() -> None:
     async with running() as server:
         client = await server.client()
@@ -219,7 +220,7 @@ async def test_slow_reader_receives_all_replies_before_close() -> None:
         assert [xid for xid, _ in await client.replies()] == [*range(2, 9), 1]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_stalled_reader_is_disconnected_and_logged() -> None:
     async with running(client_stuck_ms=500) as server:
         await watch(server, 20_000)
@@ -231,7 +232,7 @@ async def test_stalled_reader_is_disconnected_and_logged() -> None:
         assert "stopped reading its final replies" in server.reasons()[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_slowly_generated_response_is_not_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     def slow(*_: object) -> Iterator[str]:
         yield "the beginning\n"

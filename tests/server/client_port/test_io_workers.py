@@ -136,6 +136,7 @@ async def test_word_is_answered_after_half_close() -> None:
         assert await asking.rest() == b"imok"
 
 
+@pytest.mark.slow
 async def test_stalled_closing_client_is_disconnected_after_timeout() -> None:
     limits = Limits(client_stuck_ms=300, client_outbox_bytes_max=1 << 26, client_outbox_bytes_cut=1 << 27)
     async with served_by_workers(1, limits=limits) as server:
@@ -149,6 +150,7 @@ async def test_stalled_closing_client_is_disconnected_after_timeout() -> None:
                 await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 async def test_killed_worker_drops_connections_but_keeps_sessions() -> None:
     async with served_by_workers(1) as server:
         client = await server.client()
@@ -250,6 +252,7 @@ def process_with_fronts(folder: Path, count: int, *before: str) -> Iterator[tupl
             peer.kill()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 @pytest.mark.slow
 def test_workers_exit_with_peer(tmp_path: Path, number: signal.Signals) -> None:

@@ -53,6 +53,7 @@ def is_excluded(steps):
     return any("closed" in life and "named" not in life.rpartition("closed")[2] for life in lives)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", ["/a", "/a/b"])
 @pytest.mark.parametrize("first", STEPS)
 def test_value_is_shown_unless_a_later_acl_excluded_the_reader(tmp_path, first, changed):

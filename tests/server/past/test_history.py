@@ -34,6 +34,7 @@ def essence(node: dict[str, Any] | None) -> tuple[Any, ...] | None:
     return None if node is None else (node["data"], node["stat"]["version"], node["acl"], node["stat"]["aversion"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_changes_match_consecutive_trees(seed: int, tmp_path: Path) -> None:
     life = RandomHistory(seed, tmp_path)

@@ -57,6 +57,7 @@ def get(files, moment):
     return err if code else out.strip()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("how", "restarts"), [*((how, 0) for how in ROLLBACKS), pytest.param("log truncate", GAPS_MAX + 1, id="long ago")]
 )
@@ -77,6 +78,7 @@ def test_discarded_time_and_zxid_are_refused(how, restarts):
             assert "was rolled back" in run_command("history", "/config", "--data-dir", data_dir)[2]
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("zxid", ["100000005", "0x5", "0x1000000ff", "0x7700000001", "0x7700000000"])
 @pytest.mark.parametrize(
     "words",

@@ -172,6 +172,7 @@ async def ask(peer, **query):
     return found[:-1], found[-1]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(300), quick=range(4), long=0))
 async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock):
@@ -201,6 +202,7 @@ async def test_past_tree_is_exact_or_unavailable(seed, tmp_path, autojump_clock)
     assert outcomes["exact"], "refusing everything is no solution"
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", sample(range(300), quick=range(4), long=0))
 @pytest.mark.slow
 async def test_history_has_only_committed_changes_and_reports_gaps(seed, tmp_path, autojump_clock):

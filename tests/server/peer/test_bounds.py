@@ -198,7 +198,7 @@ async def write(ensemble: MemoryEnsemble, peer: int, path: str, data: bytes = b"
         return (await client.reply()).err
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_peer_frame_limit_scales_with_client_limit(autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork(), limits=RAISED, observers=1, observer_masters=(1, 2, 3)) as ensemble:
         leader = await ensemble.wait_serving()
@@ -273,6 +273,7 @@ FLUSH_S = 0.4
 """A leader whose flushes take half a second hands over."""
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["leader", "follower"])
 async def test_leader_log_queue_applies_backpressure(at: str, autojump_clock: MockClock) -> None:

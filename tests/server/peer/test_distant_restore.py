@@ -11,6 +11,7 @@ from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("retry_ms", [10, 100])
 @pytest.mark.parametrize("delay_s", [0.1, 0.45])

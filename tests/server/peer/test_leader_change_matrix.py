@@ -297,6 +297,7 @@ async def open_cell(options, change):
         yield it
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "change", "lead_s"),
     sample(product(ENSEMBLES, CHANGES, LEADS_S), quick=[("three", crash, LEADS_S[1])], long=12),

@@ -48,6 +48,7 @@ async def is_confirmed(raw, xid=100):
     return {RENEWED: True, RENEWAL: False}[(await raw.reply()).body]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_idle_holders_send_neither_writes_nor_pings(autojump_clock, shape):
@@ -58,6 +59,7 @@ async def test_idle_holders_send_neither_writes_nor_pings(autojump_clock, shape)
         assert not any(handle.lost or client.shared_session.core.pongs for client, handle in holders)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("java", [ids for size in (1, 2) for ids in combinations((1, 2, 3), size)], ids=str)
 async def test_a_holder_writes_if_a_link_to_the_leader_is_zookeepers(autojump_clock, java):
@@ -107,6 +109,7 @@ async def test_leases_survive_full_disks(autojump_clock):
             assert not handle.lost
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("change", ["handover", "crash", "remove-leader", "remove-follower"])
 @pytest.mark.slow
 async def test_leases_survive_a_change_of_leader_or_membership(autojump_clock, change):
@@ -124,8 +127,8 @@ async def test_leases_survive_a_change_of_leader_or_membership(autojump_clock, c
         assert not any(handle.lost for _, handle in holders)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(("voters", "at"), [(3, "leader"), (3, "observer"), (5, "leader"), (5, "follower")])
-@pytest.mark.slow
 async def test_a_deposed_leader_confirms_no_renewal(autojump_clock, voters, at):
     async with (
         deposable(voters) as (ensemble, minority, depose),
@@ -177,6 +180,7 @@ async def test_pipelined_renewals_keep_their_order_and_need_a_global_session(aut
                 assert [reply.xid for reply in replies if reply.body == RENEWED] == [2, 5]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("stale", ["clock", "timeout"])
 @pytest.mark.parametrize("peer", [1, 3, 4], ids=["follower", "leader", "observer"])
 async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state(autojump_clock, peer, stale):
@@ -197,6 +201,8 @@ async def test_a_confirmation_covers_the_full_timeout_despite_stale_leader_state
             assert confirmed or stale == "timeout"
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize("session_age_s", [1, 3, 5, 5.7, 9])
 async def test_a_new_holder_has_time_to_be_parked_and_try_an_isolated_server(autojump_clock, session_age_s, writes):

@@ -21,6 +21,7 @@ from trioquorum_transports.memory import MemoryNetwork
 node = "peer{}".format
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("java", [False, True], ids=["native", "zookeeper-followers"])
 @pytest.mark.parametrize(
@@ -77,6 +78,7 @@ async def test_concurrent_syncs_share_confirmations(autojump_clock, pings, voter
             assert len(pings) <= rounds * (voters - 1)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3, 5])
 async def test_syncs_and_writes_of_one_session_are_answered_in_order(autojump_clock, voters):

@@ -103,6 +103,7 @@ def test_listeners_stay_if_the_name_cannot_be_bound(tmp_path, dns, caplog, addre
         wait_until("both ports have followed", lambda: accepts(NEW, election) and accepts(NEW, client))
 
 
+@pytest.mark.slow
 def test_server_with_a_leader_follows_only_a_name_that_has_moved(tmp_path, dns):
     server, election, client = create_server(tmp_path, tables="[ensemble]\nfounding_wait_ms = 0\n", role="observer")
     with server:

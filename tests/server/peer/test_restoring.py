@@ -40,6 +40,7 @@ async def test_restore_replaces_tree_on_all_peers(autojump_clock: MockClock) -> 
             await client.create("/after")
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 async def test_restore_is_atomic_across_power_loss(autojump_clock: MockClock, seed: int) -> None:

@@ -54,6 +54,7 @@ STALLED_S = 9.0
 PINGS = 9
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("local", [False, True])
 @pytest.mark.parametrize("at", ["leader", "follower"])
 async def test_backpressured_client_session_does_not_expire(at: str, local: bool, autojump_clock: MockClock) -> None:

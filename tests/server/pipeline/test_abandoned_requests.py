@@ -80,6 +80,8 @@ def test_requests_cover_every_write():
     assert {op for op, _, _ in REQUESTS.values()} == WRITES
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_owner_gets_the_result_of_its_request(name, autojump_clock):
     async with open_stage() as (ensemble, _), session(ensemble, others(ensemble, ensemble.leader())[0]) as client:
@@ -87,6 +89,8 @@ async def test_owner_gets_the_result_of_its_request(name, autojump_clock):
         assert (await client.reply()).err == REQUESTS[name][2]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(30)
 @pytest.mark.parametrize("state", LEADER_STATES)
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_abandoned_request_does_not_answer_a_newer_write(name, state, autojump_clock):

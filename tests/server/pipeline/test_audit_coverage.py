@@ -31,6 +31,7 @@ async def audited(**options):
         yield ensemble, await ensemble.wait_serving(), records
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("throttled", [False, True])
 @pytest.mark.parametrize("fault", ["disconnect", "reconnect", "move", "close_session", "handover", "leader_crash"])

@@ -257,6 +257,7 @@ async def test_client_with_required_scheme_is_served() -> None:
 RECORDED = Path(__file__).parent / "recorded"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "more"), [("open", ""), ("demanding", DEMANDING)])
 def test_auth_responses_match_zookeeper_recording(name: str, more: str, tmp_path: Path) -> None:
@@ -346,6 +347,7 @@ async def test_client_authenticates_with_tls_certificate(tmp_path: Path) -> None
             assert (await client.get("/large"))[0] == data
 
 
+@pytest.mark.slow
 async def test_client_rejects_server_hostname_mismatch(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     tls = settings(ca, client_auth="none")

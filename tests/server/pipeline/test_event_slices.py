@@ -71,6 +71,7 @@ async def close_session(owner, paths):
     await owner.close()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("delete", [delete_by_multi, delete_each, close_session])
 @pytest.mark.parametrize("znodes", [SLICE_NODES // 4, SLICE_NODES])

@@ -36,6 +36,8 @@ def create_in_slices(xid, path):
     return request(xid, Op.MULTI, b"".join(header + create(0, each)[12:] for each in paths) + MULTI_END)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("write", [create, create_in_slices])
 @pytest.mark.parametrize("setup", SETUPS)
 async def test_read_after_reconnect_shows_the_interrupted_write(setup, write, autojump_clock):
@@ -113,6 +115,7 @@ async def test_throttled_write_of_an_old_connection_answers_no_new_request(setti
                 assert (await new.reply()).body == text("/new")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("keeps_connections", "syncs"), [(True, False), (False, True)])
 async def test_replaced_leader_hides_no_write_of_its_successor(keeps_connections, syncs, autojump_clock):
     """Without ``keep_connections``, a reconnect consults no quorum, so the client syncs (guarantees.md, Ordering)."""

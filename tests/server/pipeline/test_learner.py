@@ -23,6 +23,7 @@ MOVES = pytest.mark.parametrize(
 """The peers that a session moves from and to: 0 is the leader, 1 and 2 are the followers."""
 
 
+@pytest.mark.sampled(5)
 @MOVES
 @pytest.mark.parametrize("old_path", ["/old", "/there"], ids=["done", "failed"])
 async def test_reused_xid_with_different_op_gets_its_own_reply(

@@ -77,6 +77,7 @@ async def test_login_is_credited_only_with_the_writes_after_it(autojump_clock, t
         assert await find_users(ensemble, tmp_path / "clients", client, made) == made
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("steps", ["lw", "wlw"])
 @pytest.mark.parametrize(("old", "new"), list(product(["leader", "follower"], repeat=2)))
 async def test_new_connection_is_not_credited_with_the_writes_of_the_old_one(autojump_clock, tmp_path, steps, old, new):

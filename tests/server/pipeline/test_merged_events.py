@@ -61,6 +61,7 @@ def play(seed, peers, slice_events):
     return [FrameSplitter(1 << 20).feed(b"".join(connection.outbox)) for connection in ensemble.connections]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
 def test_merging_changes_no_byte_that_a_client_receives(seed, peers, monkeypatch):
@@ -69,6 +70,7 @@ def test_merging_changes_no_byte_that_a_client_receives(seed, peers, monkeypatch
     assert merged == play(seed, peers, 1_000_000)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("slice_events", [1, 50, 200])
 @pytest.mark.parametrize("peers", [1, 3])
 @pytest.mark.parametrize("seed", range(5))

@@ -109,6 +109,7 @@ def add(results, session, zxid, *, data_bytes=0, parts=0, err=0, is_exact=True, 
     results.add(TxnHeader(session, A + zxid, zxid, 0, op), applied, is_exact)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("bytes_max", [0, 3_000, 200_000, 8 << 20])
 @pytest.mark.parametrize("sessions", [1, 7, 300])
 def test_results_are_bounded_and_have_no_gap_after_the_horizon(bytes_max, sessions):

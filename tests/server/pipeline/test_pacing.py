@@ -103,6 +103,8 @@ def paced_for(ensemble):
     return {it.event.learner for it in ensemble.trace if isinstance(it.event, WritesPaced)}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("depth", [1, 10])
 @pytest.mark.parametrize("writes_at_leader", [True, False])
@@ -154,6 +156,7 @@ def test_limit_of_a_learner_ends_with_its_link():
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_distant_learner_delays_no_write_that_it_does_not_watch(setup):
     async def main():
@@ -169,6 +172,7 @@ def test_distant_learner_delays_no_write_that_it_does_not_watch(setup):
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("next_request", ["sync", "close", "reconnect"])
 @pytest.mark.parametrize("local_sessions", [False, True])
 @pytest.mark.parametrize("writes_at_leader", [True, False])

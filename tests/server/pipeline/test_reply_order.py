@@ -70,6 +70,7 @@ async def pipeline(ensemble, peer, directory, batches):
                     assert struct.unpack(">i", reply.body) == (children,), batch
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("request_max", [0, 1, 3])
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -124,7 +124,7 @@ async def look(client: Client, seen: list[tuple[int, bool, bool]]) -> None:
         await trio.sleep(0.001)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 async def test_large_transaction_is_sliced_and_appears_atomic() -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:
         await ensemble.wait_serving()

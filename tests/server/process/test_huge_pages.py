@@ -37,6 +37,7 @@ def _collapses() -> bool:
     return given and (int(release[1]), int(release[2])) >= (6, 1)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.realtime
 @pytest.mark.long
 @pytest.mark.skipif(

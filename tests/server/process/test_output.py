@@ -58,6 +58,7 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.skipif(sys.platform == "win32", reason="not applicable: needs non-blocking pipes")
 @pytest.mark.parametrize("reader", ["blocking", "nonblocking", "never"])
 @pytest.mark.slow

@@ -79,6 +79,7 @@ def fill(client, value_bytes):
                 break
 
 
+@pytest.mark.daily
 def test_restart_after_a_long_log_needs_no_more_memory(tmp_path):
     with LimitedEnsemble(tmp_path, 1, f"--data={140 * MIB}") as ensemble:
         with ensemble.start().connected(1) as client:
@@ -89,6 +90,7 @@ def test_restart_after_a_long_log_needs_no_more_memory(tmp_path):
         assert ensemble.metric(1, "memory_used_bytes") < 0.7 * 140 * MIB  # The shipped alert fires above this.
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("value_bytes", "snap_count"),
     sample([(size, count) for size in (10, 2000, 100_000) for count in (50, 100_000)], long=[(100_000, 50)]),
@@ -133,6 +135,7 @@ def small_volume(folder):
         subprocess.run(["umount", "--lazy", folder], check=True)
 
 
+@pytest.mark.daily
 @pytest.mark.interop
 @pytest.mark.parametrize("free_bytes", sample([6 * MIB, 2 * MIB, 64 << 10], long=[64 << 10]))
 def test_restart_needs_no_more_free_space(tmp_path, free_bytes):
@@ -158,6 +161,7 @@ def test_restart_needs_no_more_free_space(tmp_path, free_bytes):
 # File descriptors
 
 
+@pytest.mark.daily
 def test_restart_needs_no_more_file_descriptors(tmp_path):
     """The directory has more files than the limit allows to be open, and more clients than that reconnect at once."""
     with LimitedEnsemble(tmp_path, 1, "--nofile=64:64") as ensemble, ExitStack() as crowd:

@@ -24,6 +24,7 @@ async def cancel_after(steps, scope):
     scope.cancel()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("cancelled", ["role", "peer"])
 @pytest.mark.parametrize("large", [False, True])

@@ -49,6 +49,7 @@ def unpacked(data: bytes, method: Method, step: int = 4096) -> bytes:
     return b"".join(pieces)
 
 
+@pytest.mark.sampled(2)
 @methods
 @given(st.lists(st.binary(max_size=300)), st.integers(1, 400))
 def test_compression_round_trip(method: Method, parts: list[bytes], step: int) -> None:

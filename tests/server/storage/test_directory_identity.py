@@ -69,6 +69,7 @@ def read_files(path):
     return {each.name: each.is_file() and each.read_bytes() for each in path.iterdir()}
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("replace", [move_and_create, move_and_copy, delete_and_create, move_and_link])
 @pytest.mark.parametrize("write", WRITES)
 async def test_replacement_stays_unchanged(tmp_path, replace, write):

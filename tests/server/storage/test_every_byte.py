@@ -30,6 +30,7 @@ async def found(directory: Directory, name: str, damaged: list[bytes]) -> Counte
     return Counter([(await directory.outcome(name, data))[:2] for data in damaged])
 
 
+@pytest.mark.sampled(2)
 @every
 @directories
 async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: int) -> None:
@@ -45,6 +46,7 @@ async def test_every_corrupted_byte_is_detected_or_harmless(name: str, every: in
         assert outcomes.keys() <= allowed, file
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "name",
     sample(
@@ -71,6 +73,7 @@ async def test_every_truncation_is_detected_or_leaves_prefix(name: str) -> None:
         assert ("refused", -1) not in outcomes
 
 
+@pytest.mark.daily
 @every
 async def test_sole_snapshot_loads_completely_or_is_rejected(every: int) -> None:
     for directory in (await purged(), await packed(), await packed_by_snappy()):

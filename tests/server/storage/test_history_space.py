@@ -92,7 +92,7 @@ class Server:
             assert self.db.last_zxid < 2 * CAPACITY, "no warning"
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize(("layout", "settings"), [*product(LAYOUTS, SETTINGS[:1]), (LAYOUTS[0], SETTINGS[1])], ids=str)
 async def test_own_writes_displace_only_the_oldest_history(layout, settings, autojump_clock):
     async with Server(layout).run(**settings) as server:
@@ -104,6 +104,7 @@ async def test_own_writes_displace_only_the_oldest_history(layout, settings, aut
     assert not server.heard.of(DiskNearlyFull)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("writes", [True, False], ids=["busy", "idle"])
 @pytest.mark.parametrize("step", [0.02, 0.5], ids=["slowly", "suddenly"])
@@ -168,6 +169,7 @@ async def test_disk_that_other_files_fill_completely_keeps_much_of_its_history(a
         assert ensemble.peers[1].disk.used_bytes() > 0.4 * stored
 
 
+@pytest.mark.slow
 async def test_quota_does_not_stop_the_server_again_after_a_few_writes(autojump_clock, monkeypatch):
     """A user's quota does not show in the free space, so only a failed write reveals it."""
 
@@ -194,6 +196,7 @@ async def test_quota_does_not_stop_the_server_again_after_a_few_writes(autojump_
         assert len(events_of(ensemble, HistoryShortened)) == 1
 
 
+@pytest.mark.slow
 async def test_history_that_fits_is_kept_and_a_later_shortage_is_reported_again(autojump_clock):
     async with Server(LAYOUTS[0]).run(history_hours=48) as server:
         await server.fill()
@@ -207,6 +210,7 @@ async def test_history_that_fits_is_kept_and_a_later_shortage_is_reported_again(
     assert len(server.heard.of(HistoryShortened)) == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("settings", [{}, {"history_bytes_max": 50 * VALUE_BYTES}], ids=["off", "small"])
 async def test_purge_that_the_settings_ask_for_is_no_warning(settings, autojump_clock):
     async with Server(LAYOUTS[0]).run(**settings) as server:

@@ -16,6 +16,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs a tmpfs")
 @pytest.mark.parametrize(

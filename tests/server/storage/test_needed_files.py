@@ -38,6 +38,7 @@ def test_needs_snapshot(lost, expected):
     assert needs_snapshot(lost) is expected
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("seals_log", [False, True])
 @pytest.mark.parametrize("quiet_s", [0, 30])
 @pytest.mark.parametrize("restarts", [False, True])
@@ -98,6 +99,7 @@ ACCIDENTS = {
 }
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("accident", ACCIDENTS)

@@ -79,6 +79,7 @@ def refuse_links(*_):
     raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_links", [True, False], ids=["hard links", "no hard links"])
 @pytest.mark.parametrize("logs", ["data", "logs"], ids=["one directory", "two directories"])

@@ -23,6 +23,7 @@ PURGES = {"purge": lambda disk, events: purge(disk, disk, 1, events), "compact":
 pytestmark = pytest.mark.parametrize("remove_old", PURGES.values(), ids=PURGES)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(("suffix", "convert"), FORMATS.values(), ids=FORMATS)
 @pytest.mark.slow
 async def test_damaged_snapshot_does_not_replace_an_older_one(remove_old, suffix, convert):

@@ -79,6 +79,7 @@ async def test_flush_without_its_first_sector_is_cut(offset, tmp_path):
         assert await start(torn(offset, (False, *kept)), tmp_path) == 1
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("offset", [0, 200, 501, 506, 510])
 async def test_any_other_subset_starts_or_names_a_truncation_that_works(offset, tmp_path):
@@ -158,6 +159,7 @@ async def test_simulated_damage_never_passes_for_an_unfinished_flush():
 # With force_sync off
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("offset", [0, 200, 501, 506, 510])
 async def test_any_subset_of_unflushed_sectors_starts(offset, tmp_path):
     for kept in SUBSETS:

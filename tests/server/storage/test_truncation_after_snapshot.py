@@ -15,6 +15,7 @@ def tree_at(zxid):
     return tree_of(*(each for each in HISTORY if each <= zxid), last=zxid)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("logs_more", [False, True])
 @pytest.mark.parametrize("received", [E2, E2 + 2, E3, E3 + 1], ids=hex)

@@ -116,6 +116,7 @@ PEER_FAULTS = {
 }
 
 
+@pytest.mark.sampled(14)
 @pytest.mark.long
 @pytest.mark.parametrize("key_store", [False, True])
 @pytest.mark.parametrize(
@@ -160,6 +161,7 @@ WORKING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, pytest.param(-1, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("client_auth", ["none", "need"])
 @pytest.mark.parametrize("case", WORKING)
@@ -176,6 +178,7 @@ CHAINS = [[], [MIDDLE], [EXPIRED_MIDDLE], [EXPIRED_MIDDLE, MIDDLE], [MIDDLE, CRO
 LIST_EXPIRIES = [(), (7, 7), (-1, 7), (7, -1)]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("chain", "lists"), sample(list(itertools.product(CHAINS, LIST_EXPIRIES)), long=4))
 async def test_findings_agree_with_openssl(tmp_path, chain, lists):
     cas = [MIDDLE, EXPIRED_MIDDLE, ROOT, EXPIRED_ROOT, CROSS_SIGNED, SAME_NAME]
@@ -391,6 +394,7 @@ async def test_unused_trust_file_may_be_malformed(tmp_path, content):
     await server.assert_quiet()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.skipif(shutil.which("keytool") is None, reason="the JDK is not installed")
 @pytest.mark.parametrize("kind", ["JKS", "PKCS12"])

@@ -163,8 +163,8 @@ def clock_ms(monkeypatch):
     return now
 
 
+@pytest.mark.daily
 @needs_jdk
-@pytest.mark.long
 @pytest.mark.realtime
 def test_successor_is_presented_once_the_old_certificate_expires(jdk, clock_ms):
     events = Recorder()

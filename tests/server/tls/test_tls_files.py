@@ -40,6 +40,7 @@ def accepts(certificates, directory, remote):
     return handshake(client_context(settings), certificates.context()) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["complete delta", "delta complete", "delta"])
 @pytest.mark.parametrize("end", ENDS)
 def test_delta_list_never_readmits_a_revoked_certificate(tmp_path, end, layout):

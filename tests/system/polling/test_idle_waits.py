@@ -152,6 +152,7 @@ def test_poller_waits_again_after_a_timer(scene):
 CAUSES = ["event", "new task", "earlier deadline", "poller timer", "stop", "cancel", "thread", "task I/O", "signal"]
 
 
+@pytest.mark.sampled(9)
 @pytest.mark.parametrize("rounds_before", [1, 3 * dispatch.LINGER_AFTER_ROUNDS], ids=["quiet", "lingering"])
 @pytest.mark.parametrize("cause", CAUSES)
 def test_idle_wait_ends_when_trio_has_work(scene, cause, rounds_before):

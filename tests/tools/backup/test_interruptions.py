@@ -61,6 +61,7 @@ def files(folder):
     return sorted(each.name.partition(".")[0] for each in folder.rglob("*") if each.is_file())
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.realtime
 @pytest.mark.parametrize(("target", "step", "fault"), sample(CASES, long=IN_CI))
 def test_interrupted_backup_leaves_nothing_behind(source, tmp_path, target, step, fault):

@@ -133,6 +133,7 @@ def test_rotation_keeps_backups_with_later_transactions(tmp_path: Path) -> None:
     assert (code, "no backup was removed" in err, len(list(shelf.iterdir()))) == (3, True, 2)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_cluster_id", [True, False], ids=["current manifest", "manifest of 0.1.0"])
@@ -185,6 +186,7 @@ def test_backup_from_the_future_displaces_no_other(tmp_path: Path, keep: int) ->
     assert [folder.name < "2999" for folder in sorted(shelf.iterdir())] == [True] * keep + [False]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("has_lost_writes", [True, False])

@@ -38,6 +38,7 @@ async def start_slow_backup(ensemble, leader, nursery):
     await ensemble.wait_until(lambda: any(isinstance(it.event, LearnerSyncing) for it in list(ensemble.trace)[seen:]))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("change", ["handover", "crash"])
 @pytest.mark.parametrize("backup", ["finished", "in flight"])
 @pytest.mark.parametrize("peers", [3, 5])
@@ -74,6 +75,7 @@ async def test_metrics_and_learner_lists_are_the_same_during_and_after_a_backup(
         assert await observe() == before
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("observers", [0, 1])
 async def test_probes_and_backups_add_nothing_to_the_stored_elections(observers, autojump_clock):
     async with open_watched(observers=observers) as (ensemble, ports, _):

@@ -128,6 +128,7 @@ def test_hangup_without_a_terminal_keeps_the_ensemble_and_its_data(tmp_path):
         assert process.wait(60) == 0
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", STOPS)
 def test_signals_leave_nothing_behind(stop, tmp_path):

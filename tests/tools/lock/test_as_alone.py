@@ -61,6 +61,7 @@ print(sorted(number.name for number in signal.sigpending()))
 SIGNALS = sorted([*FORWARDED_SIGNALS, "SIGWINCH"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("for_group", [SIGNALS[::2], SIGNALS[1::2]], ids=" ".join)
 def test_worker_of_a_server_gets_only_the_signals_to_the_group(wrappers, compare, for_group):
     def observe(prefix):
@@ -152,6 +153,7 @@ def compare_at_terminal(wrappers, compare, tmp_path):
     return compare_at_terminal
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("caller", ["shell", "redirection", "sh loop", "pipeline"])
 def test_prompt(compare_at_terminal, caller):
     arguments = "prompts" if caller == "pipeline" else "prompts cautious"
@@ -162,6 +164,7 @@ KEY_CASES = list(product(CALLERS, ("idle", "prompts", "catches", "prompts catche
 KEY_CASES_IN_CI = [("shell loop", "idle"), ("bash loop", "prompts"), ("sh loop", "catches"), ("pipeline", "idle")]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("caller", "arguments"), sample(KEY_CASES, long=KEY_CASES_IN_CI), ids=str)
 def test_ctrl_c(compare_at_terminal, caller, arguments):
     assert compare_at_terminal(caller, arguments, lambda terminal, _: terminal.type(CTRL_C))
@@ -171,6 +174,7 @@ NESTED_CASES = list(product(CALLERS, ("idle", "catches"), (2, 3)))
 NESTED_CASES_IN_CI = [("bash loop", "idle", 2), ("sh loop", "catches", 3)]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("caller", "arguments", "locks"), sample(NESTED_CASES, long=NESTED_CASES_IN_CI), ids=str)
 def test_ctrl_c_under_nested_locks(compare_at_terminal, caller, arguments, locks):
     assert compare_at_terminal(caller, arguments, lambda terminal, _: terminal.type(CTRL_C), locks=locks)
@@ -187,6 +191,7 @@ def test_sigint_from_timeout_does_not_end_the_calling_script(compare_at_terminal
 AS_OTHER_USER = ["setpriv", "--reuid=65534", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
 
 
+@pytest.mark.sampled(1)
 @needs_root
 @pytest.mark.parametrize("outside", [AS_OTHER_USER, ["runuser", "-u", "root", "--", *AS_OTHER_USER]], ids=len)
 def test_ctrl_c_ends_a_script_that_the_wrapper_may_not_signal(compare_at_terminal, outside):
@@ -206,6 +211,7 @@ def test_ctrl_backslash_ends_the_calling_loop(compare_at_terminal):
     assert compare_at_terminal("sh loop", "idle", lambda terminal, _: terminal.type(CTRL_BACKSLASH)) == ["131"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", list(product(("shell", "pipeline", "sh loop"), ("idle", "catches"))), ids=str)
 def test_ctrl_z_and_a_resized_window(compare_at_terminal, case):
     def act(terminal, pid):

@@ -90,6 +90,7 @@ def test_command_inherits_only_the_callers_ignored_signals_and_no_descriptor_of_
     assert wrappers.run("--", *command, prefix=["nohup"]) == (0, direct.stdout, "")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("locale", "output"), [({"LANG": "C"}, "unset\n"), ({"LC_CTYPE": "C"}, "C\n")])
 def test_command_does_not_inherit_pythons_locale_coercion(wrappers, locale, output):
@@ -97,6 +98,7 @@ def test_command_does_not_inherit_pythons_locale_coercion(wrappers, locale, outp
     assert wrappers.run("--", "sh", "-c", "echo ${LC_CTYPE-unset}", env=environment) == (0, output, "")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "mode", "code", "message"),
@@ -115,6 +117,7 @@ def test_exit_code_follows_the_shell(wrappers, tmp_path, text, mode, code, messa
     assert wrappers.run("--", "./job", cwd=tmp_path) == (code, "", message)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [0, 1])
 def test_timeout_ends_the_wait_with_75(wrappers, timeout):
@@ -154,7 +157,7 @@ def test_resized_window_does_not_end_the_wait(wrappers):
     assert finish(waiter) == (0, "ran\n", "")
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_signals_are_forwarded_once_and_cleanup_is_not_limited(wrappers):
     """The last step of the cleanup takes longer than the grace period."""
     names = [name.removeprefix("SIG") for name in FORWARDED_SIGNALS]
@@ -174,6 +177,7 @@ def test_signals_are_forwarded_once_and_cleanup_is_not_limited(wrappers):
     assert finish(holder) == (0, "set()\n", "")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", sample(FORWARDED_SIGNALS, long=["SIGTERM", "SIGINT", "SIGHUP"]))
 def test_signal_ends_the_wait(wrappers, name):
     with Lock(wrappers.client, PATH):
@@ -185,6 +189,7 @@ def test_signal_ends_the_wait(wrappers, name):
         assert len(wrappers.contenders()) == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("handler", "code"), [("signal.SIG_DFL", -signal.SIGINT), ("lambda *_: exit(130)", 130)])
 def test_wrapper_dies_of_sigint_only_if_the_command_does(wrappers, handler, code):
@@ -231,6 +236,7 @@ def test_watchdog_of_a_killed_waiter_exits(wrappers):
 # --once-per
 
 
+@pytest.mark.slow
 def test_missing_program_does_not_use_up_the_period(wrappers):
     assert wrappers.run(*ONCE, "--", "no-such-program")[0] == 127
     assert wrappers.run(*ONCE, "--", "echo", "ran") == (0, "ran\n", "")
@@ -249,7 +255,7 @@ def test_waiters_leave_silently_as_soon_as_the_first_one_has_started(wrappers):
     assert finish(first, "\n") == (0, "", "")
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 def test_period_is_not_used_up_by_a_wrapper_that_does_not_get_the_lock(wrappers):
     with Lock(wrappers.client, PATH):
         assert wrappers.run(*ONCE, "--timeout", 0, "--", "echo", "ran")[:2] == (75, "")
@@ -289,6 +295,7 @@ def test_secured_ensemble_with_a_chroot(tmp_path):
         assert finish(holder, "\n") == (0, "", "")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("unshare"), reason="a PID namespace needs root and unshare")
 @pytest.mark.parametrize(("event", "code"), [("SIGTERM", 128 + signal.SIGTERM), ("watchdog killed", 76)])

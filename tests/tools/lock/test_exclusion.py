@@ -53,11 +53,13 @@ def check_handover(wrappers, port, log, event):
         assert errors == ("" if code == -signal.SIGKILL else LEFTOVERS)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("event", sample(EVENTS, long=[it for it in EVENTS if it not in ONLY_NIGHTLY]))
 def test_commands_do_not_overlap(wrappers, zookeeper, log, event):
     check_handover(wrappers, zookeeper.port, log, event)
 
 
+@pytest.mark.daily
 @pytest.mark.interop
 @pytest.mark.skipif(java_missing() is not None, reason=str(java_missing()))
 @pytest.mark.parametrize("event", sample(EVENTS, long=["partition"]))
@@ -74,6 +76,7 @@ def test_commands_do_not_overlap_with_apache_zookeeper(tmp_path, log, event):
         server.kill()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("cause", ["deleted", "expired"])
 def test_command_is_killed_without_sigterm_when_the_znode_is_gone(wrappers, zookeeper, cause):
     holder = wrappers.start("--", "sh", "-c", "trap 'echo terminated' TERM; echo $$; while :; do sleep 0.1; done")
@@ -86,6 +89,7 @@ def test_command_is_killed_without_sigterm_when_the_znode_is_gone(wrappers, zook
     assert (code, output, errors.count("\n"), is_running(pid)) == (76, "", 1, False)
 
 
+@pytest.mark.daily
 def test_command_outlives_its_first_lease_and_cleans_up_when_the_wrapper_dies(wrappers):
     script = "trap 'sleep 0.2; echo clean; exit' TERM; sleep 6; echo renewed; sleep 100 & wait"
     holder = wrappers.start(*SESSION_TIMEOUT, "--", "sh", "-c", script)
@@ -103,6 +107,7 @@ def test_command_is_killed_together_with_both_processes(wrappers):
     wait_until("the command ends", lambda: not is_running(pid))
 
 
+@pytest.mark.daily
 def test_exit_code_is_kept_if_the_command_ended_before_a_stopped_wrapper_lost_the_lock(wrappers):
     holder = wrappers.start(*SESSION_TIMEOUT, "--", "sh", "-c", "echo; read line; exit 3")
     holder.stdout.readline()
@@ -115,7 +120,7 @@ def test_exit_code_is_kept_if_the_command_ended_before_a_stopped_wrapper_lost_th
     assert finish(holder) == (3, "", "")
 
 
-@pytest.mark.long
+@pytest.mark.daily
 def test_cron_job_waits_through_an_election_with_the_default_timeouts(tmp_path):
     with Ensemble(tmp_path, tick_time_ms=2000).start() as ensemble:
         ensemble.wait_serving()

@@ -39,6 +39,7 @@ def read_pid(wrappers, holder):
     return pid
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("event", "inherits_child"), sample(list(product(EVENTS, (True, False))), long=IN_CI), ids=str)
 def test_strays_end_before_the_release_and_unrelated_processes_survive(wrappers, event, inherits_child):
     """The wrapper either inherits a child from a shell, or has a stray without the token, as under ``su -``."""
@@ -57,6 +58,7 @@ def test_strays_end_before_the_release_and_unrelated_processes_survive(wrappers,
     assert all(map(is_running, unrelated))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("code", [0, 3])
 def test_daemon_of_a_finished_command_stays(wrappers, code):
     holder = wrappers.start("--", "sh", "-c", f"setsid {STUBBORN} & read line; exit {code}")
@@ -74,6 +76,7 @@ def test_daemon_stays_if_the_command_finishes_after_a_reload(wrappers):
     assert is_running(daemon)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("event", ["SIGTERM", "znode deleted"])
 def test_daemon_stays_if_the_wait_for_other_children_is_interrupted(wrappers, event):
     holder = wrappers.start("--", "sh", "-c", f"sleep 100 & echo $!; echo $$; setsid {STUBBORN} &")
@@ -85,6 +88,7 @@ def test_daemon_stays_if_the_wait_for_other_children_is_interrupted(wrappers, ev
     assert (is_running(child), is_running(daemon)) == (False, True)
 
 
+@pytest.mark.daily
 def test_child_may_finish_within_the_default_grace_period(wrappers):
     assert wrappers.run("--", "sh", "-c", "(sleep 2; echo written) &") == (0, "written\n", "")
 
@@ -103,7 +107,7 @@ def test_report_to_a_closed_pipe_does_not_change_the_exit_code(wrappers):
     assert holder.wait(WITHIN_S) == 3
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @needs_root
 def test_end_is_not_reported_while_a_descendant_of_another_user_lives(wrappers):
     script = f"setsid setpriv --reuid 65534 {STUBBORN} & wait"
@@ -123,6 +127,7 @@ def start_with_foreign_process(wrappers, launcher):
     return holder, read_pid(wrappers, holder)
 
 
+@pytest.mark.daily
 @needs_root
 @pytest.mark.parametrize(
     "event", sample([event for event in EVENTS if event not in ("SIGKILL", "SIGSTOP")], long=["SIGTERM"])
@@ -135,6 +140,7 @@ def test_daemon_of_another_user_is_named_and_left_running(wrappers, event):
     assert (is_running(daemon), wrappers.contenders()) == (True, [])
 
 
+@pytest.mark.daily
 @needs_root
 @pytest.mark.parametrize("launcher", sample(["env", "timeout 100"], long=["timeout 100"]))
 def test_job_of_another_user_keeps_the_lock_until_a_further_signal(wrappers, launcher):

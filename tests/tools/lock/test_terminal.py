@@ -54,6 +54,7 @@ def test_script_has_the_terminal_again_after_the_command(terminal):
     terminal.expect("outer two")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("pipe", ["2>&1 >/dev/tty |", "|"])
 def test_pipeline_keeps_the_terminal_if_the_command_does_not_use_it(terminal, pipe):
     pager = 'read line; read key </dev/tty; echo "pager $key"; cat'
@@ -63,6 +64,7 @@ def test_pipeline_keeps_the_terminal_if_the_command_does_not_use_it(terminal, pi
     terminal.expect_exit_code(130)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("use", TERMINAL_USES)
 @pytest.mark.parametrize("ending", ["", "&"], ids=["foreground", "background"])
 def test_caller_that_uses_the_terminal_does_not_stop_the_wrapper(terminal, wrappers, tmp_path, use, ending):
@@ -79,6 +81,7 @@ def test_caller_that_uses_the_terminal_does_not_stop_the_wrapper(terminal, wrapp
     terminal.expect("yes 3")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("use", TERMINAL_USES)
 def test_pager_gets_the_terminal_back_after_a_prompt(terminal, use):
     """On a busy machine, this sometimes meets the limit that ``Watchdog._resume_wrapper`` describes, and times out."""
@@ -107,6 +110,7 @@ def test_suspended_waiter_continues_to_wait(terminal, wrappers):
     terminal.expect("code 3")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGCONT, 3), (signal.SIGKILL, 137)])
 def test_wrapper_continues_when_another_process_resumes_or_kills_the_stopped_command(terminal, number, code):
     terminal.type(f"{terminal.command_line('echo pid$((1))=$$.; kill -STOP $$; exit 3')}\n")

@@ -85,6 +85,7 @@ def test_command_that_exits_cleanly_after_sigterm_still_counts_as_ended_by_the_w
     assert command.reports()[Message.ENDED] == [None]
 
 
+@pytest.mark.slow
 def test_stopped_child_that_outlives_the_command_cleans_up(stack):
     child = "trap 'echo clean; exit' TERM; kill -STOP $$; sleep 100"
     stopped = 'until grep -q "^State:.T" /proc/$!/status; do sleep 0.01; done'

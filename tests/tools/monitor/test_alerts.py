@@ -167,6 +167,7 @@ def hang(disk):
     disk.stall_rate, disk.stall_s = 1.0, 1e6
 
 
+@pytest.mark.daily
 async def test_no_alerts_for_healthy_ensemble(autojump_clock, tmp_path):
     async with watched() as (ensemble, _, prometheus), written(ensemble):
         await prometheus.scrape(10)
@@ -193,6 +194,7 @@ async def test_alerts_when_all_peers_are_down(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"ServerDown", "NoLeader"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("leader_serves", [True, False])
 async def test_alerts_when_one_follower_is_down(autojump_clock, tmp_path, leader_serves):
     async with watched(settings=Settings(leader_serves=leader_serves)) as (ensemble, _, prometheus):
@@ -213,6 +215,7 @@ async def test_alerts_when_no_epoch_is_established(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"NoLeader", "NotServing"}
 
 
+@pytest.mark.daily
 async def test_alerts_on_leader_flapping(autojump_clock, tmp_path):
     async with watched() as (ensemble, _, prometheus):
         for _ in range(6):
@@ -224,6 +227,7 @@ async def test_alerts_on_leader_flapping(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"ElectsAgainAndAgain"}
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(("peers", "observers"), [(3, 0), (5, 1)])
 async def test_no_alerts_for_the_handover_drill(autojump_clock, tmp_path, peers, observers):
     async with (
@@ -274,6 +278,7 @@ async def test_a_voter_has_lost_its_log_and_the_leader_is_down(autojump_clock, t
     assert prometheus.firing(tmp_path) >= {"ServerDown", "NoLeader", "ServerRefuses"}
 
 
+@pytest.mark.daily
 async def test_a_client_is_refused_for_long(autojump_clock, tmp_path):
     async with watched(limits=Limits(connections_max=1)) as (ensemble, _, prometheus), ensemble.client(1):
 
@@ -291,6 +296,7 @@ async def test_a_client_is_refused_for_long(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"ClientsRefused", "ConnectionsRefused"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("percent", "alerts"), [(72, {"MemoryLow"}), (95, {"MemoryLow", "ServerRefuses"})])
 async def test_memory_runs_low(autojump_clock, tmp_path, percent, alerts):
     async with watched(limits=Limits(memory_bytes_max=100 << 20)) as (ensemble, _, prometheus):
@@ -303,6 +309,7 @@ async def test_memory_runs_low(autojump_clock, tmp_path, percent, alerts):
     assert prometheus.firing(tmp_path) == alerts
 
 
+@pytest.mark.daily
 async def test_alerts_on_slow_disk(autojump_clock, tmp_path):
     async with watched() as (ensemble, faults, prometheus), written(ensemble):
         faults[others(ensemble)[0]].flush_extra_s = 0.3
@@ -310,6 +317,7 @@ async def test_alerts_on_slow_disk(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"DiskSlow"}
 
 
+@pytest.mark.daily
 async def test_alerts_on_slow_writes(autojump_clock, tmp_path):
     async with watched() as (ensemble, faults, prometheus), written(ensemble):
         for peer in ensemble.peers:
@@ -326,6 +334,7 @@ async def test_alerts_on_hung_follower_disk(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"DiskHangs", "NotServing", "LeaderLacksFollowers"}
 
 
+@pytest.mark.daily
 async def test_alerts_on_slow_link(autojump_clock, tmp_path):
     async with watched() as (ensemble, _, prometheus), written(ensemble):
         one, other = others(ensemble)
@@ -334,6 +343,7 @@ async def test_alerts_on_slow_link(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"LinkSlow"}
 
 
+@pytest.mark.daily
 async def test_alerts_on_partition_between_followers(autojump_clock, tmp_path):
     async with watched() as (ensemble, _, prometheus), written(ensemble):
         one, other = others(ensemble)
@@ -384,6 +394,7 @@ async def test_alerts_on_damaged_file(autojump_clock, tmp_path):
     assert prometheus.firing(tmp_path) == {"DataDamaged"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{}, {"peers": 1, "alone": True}], ids=["ensemble", "standalone"])
 @pytest.mark.parametrize(("is_wiped", "alerts"), [(False, set()), (True, {"CameBackEmpty"})])
 async def test_alerts_if_all_servers_restart_without_their_data(autojump_clock, tmp_path, options, is_wiped, alerts):
@@ -408,6 +419,7 @@ SCHEDULED = 'kube_cronjob_status_last_schedule_time{cronjob="zookeeper-backup"}'
 SUCCEEDED = 'kube_cronjob_status_last_successful_time{cronjob="zookeeper-backup"}'
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("series", "alerts"),
     [
@@ -425,6 +437,7 @@ def test_alerts_on_failing_backups(tmp_path, series, alerts):
     assert prometheus.firing(tmp_path) == alerts
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("outcome", "alerts"), [("failed", {"BackupFails"}), ("inactive", set())])
 def test_backup_alert_is_reset_by_a_success_but_not_by_an_attempt(tmp_path, outcome, alerts):
     prometheus, states = Prometheus(), ("failed", "activating", "inactive")

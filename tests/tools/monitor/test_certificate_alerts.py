@@ -79,6 +79,7 @@ async def test_unusable_certificate(tmp_path):
     await assert_alerts(tmp_path, [leaf(root, begins=1)], [root], {0: ["CertificateUnusable"]})
 
 
+@pytest.mark.daily
 async def test_failed_reload(tmp_path):
     root = ca("root")
     await assert_alerts(tmp_path, [leaf(root)], [root], {0: ["CertificateReloadFails"]}, loses_key=True)

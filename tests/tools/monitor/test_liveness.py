@@ -74,6 +74,7 @@ def worlds(size):
         yield World(states, counts=False)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 5])
 @pytest.mark.parametrize("asks_all", [False, True])
@@ -166,6 +167,7 @@ async def read_zoo_cfg(directory, lines):
     return await checks.read_file(directory / "zoo.cfg")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 5])
 async def test_takeover_never_stops_a_server_that_the_quorum_needs(size, tmp_path, monkeypatch, autojump_clock):
@@ -212,6 +214,7 @@ def test_address_has_the_preferred_scheme_if_the_server_offers_it(schemes, prefe
     assert found == next((Address(each, "h", 1) for each in order if each in schemes), None)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("ports", [("client",), ("secure_client",), ("client", "secure_client")])

@@ -245,6 +245,7 @@ async def test_certificate_hostname_mismatch_blocks_takeover(tmp_path: Path) -> 
     assert "refuse" not in "".join(in_the_way(three(), ENSEMBLE, [await read_file(path)], "trioquorum"))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("version", "line", "reported"),
     [

@@ -23,8 +23,8 @@ def takeover(ensemble: MixedEnsemble, *options: str) -> Result:
     return CliRunner().invoke(cli.app, ["takeover", str(ensemble.folder / "server1/zoo.cfg"), *options])
 
 
+@pytest.mark.daily
 @pytest.mark.realtime
-@pytest.mark.long
 def test_takeover_prints_plan_and_aborts_on_failure(ensemble: MixedEnsemble) -> None:
     leader = ensemble.leader()
     last = f"3. server {leader} at 127.0.0.{leader}: systemctl stop trioquorum && systemctl start zookeeper"

@@ -61,6 +61,7 @@ def takeover(folder: Path, die: str) -> int:
         return mover.wait()
 
 
+@pytest.mark.daily
 def test_takeover_resumes_after_kill_at_any_step(ensemble, tmp_path):
     for step in ("before the stop", "after the stop", "before the start", "after the start"):
         assert takeover(tmp_path, step) == -9

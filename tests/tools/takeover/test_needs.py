@@ -58,7 +58,7 @@ def test_any_change_of_who_is_admitted_is_a_problem(live, configured):
         assert len(found) == (live is not None and live != configured)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 @pytest.mark.interop
 @pytest.mark.realtime
 def test_mixed_ensemble_with_required_logins_and_hidden_options(tmp_path):

@@ -13,6 +13,7 @@ DECLARATION = "trioquorum.trust_peer_network=true"
 PEER_SASL = [f"quorum.auth.{key}=true" for key in ("enableSasl", "learnerRequireSasl", "serverRequireSasl")]
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("kind", ["java", "java-3.10"])
 def test_each_server_is_asked_before_any_is_stopped(tmp_path, kind):
     """Server 1 authenticates peers, and 2 and 3 do not. Only 2 has the declaration, which its admin port shows."""

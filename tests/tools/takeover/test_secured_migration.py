@@ -101,6 +101,7 @@ def test_secured_migration_and_its_return(tmp_path):
     gc.collect()  # kazoo leaks the TLS sockets of refused connections, which must not fail a later test.
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("to", sample(STEPS, long=["ours"]))
 def test_takeover_stops_when_a_new_server_lacks_an_option(tmp_path, to):
     """``takeover`` knows the option, so the checks before the replacement pass. The new server does not get it."""

@@ -86,6 +86,7 @@ def mount_secret(path, certificate):
     (secret / "..next").replace(secret / "..data")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("scheme", "overwrite"),
     sample([("tcp", install), ("tcp", mount_secret), ("wss", mount_secret)], long=[("tcp", mount_secret)]),
@@ -186,6 +187,7 @@ def test_renew_a_clients_certificate(deployment, ca, tmp_path):
     check_replaced(deployment.tls_ports, old, login.certificate)
 
 
+@pytest.mark.daily
 @needs_java
 @pytest.mark.parametrize("kind", sample(["root", "intermediate and lists"], long=["root"]))
 def test_replace_the_ca_of_the_servers(deployment, ca, tmp_path, kind):

@@ -45,6 +45,7 @@ def back_up(deployment, *options):
     return code, error
 
 
+@pytest.mark.daily
 @needs_java
 @pytest.mark.parametrize("syntax", sample(DEPLOYMENTS, long=["toml"]))
 def test_change_a_clients_password(tmp_path, syntax):

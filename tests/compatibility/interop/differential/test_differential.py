@@ -36,6 +36,7 @@ def differs(pair: Pair, steps: list[Step]) -> object:
     return pair.run(steps) and pair.run(steps)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("first", sample(range(0, 60, 10), long=2))
 def test_standalone_responses_match_zookeeper(standalone: Pair, first: int) -> None:
     for seed in range(first, first + 10):

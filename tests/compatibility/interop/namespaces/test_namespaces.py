@@ -103,6 +103,7 @@ def test_longest_pause_handles_window_boundaries() -> None:
     assert longest_pause([], 10, 20) == 10
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", sample(CASES, long=4))
 def test_writes_continue_under_simulated_gray_failure(case: str) -> None:
     outcome = virtual.measure(case, 10.0)
@@ -110,8 +111,8 @@ def test_writes_continue_under_simulated_gray_failure(case: str) -> None:
     assert outcome.lost == []
 
 
+@pytest.mark.daily
 @pytest.mark.namespaces
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "named"),
     sample(

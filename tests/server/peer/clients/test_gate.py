@@ -41,6 +41,7 @@ async def is_ok(ensemble, address):
         await link.aclose()
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("failed_roles", [0, 2])
 @pytest.mark.parametrize("hangs_from", [None, PhaseChanged, Established, "a write"])

@@ -39,6 +39,8 @@ async def assert_closed(it, client, reason, peer=1):
     assert await it.outcome(peer) == ConnectionsKept(kept=0, closed={reason: 1}, resubmitted=0)
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize("sockets", [False, True])
 @pytest.mark.parametrize("request_max", [0, 1])
 @pytest.mark.parametrize("hops", [0.5, 1.5, 2.5, 3.5])
@@ -94,6 +96,8 @@ def slow_down_disk(it):
 DEGRADATIONS = {Trouble.HUNG_LOG: hang_log, Trouble.NO_CAPACITY: fill_memory, Trouble.SLOW: slow_down_disk}
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("trouble", Trouble, ids=lambda trouble: trouble.name)
 async def test_degraded_leader_closes_its_connections_and_followers_keep_theirs(autojump_clock, trouble):
     async with open_stage(limits=Limits(memory_bytes_max=8 << 20)) as it:
@@ -170,6 +174,7 @@ async def test_truncation_discards_the_output_and_releases_the_tree_first(autoju
         assert holders == [[]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("home", [2, 3])
 @pytest.mark.parametrize("sees_the_move", [True, False])
 async def test_abandoned_write_stays_lost(autojump_clock, home, sees_the_move):
@@ -256,6 +261,8 @@ async def test_pings_of_kept_connections_are_not_a_reconnect_storm(autojump_cloc
         assert it.events[1, SessionClosed] == [SessionClosed(session=dead.session)]
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("homes", [(1,), (1, 2)])
 @pytest.mark.parametrize("has_ended_session", [False, True])
 async def test_deferred_handshakes_count_towards_a_reconnect_storm(autojump_clock, has_ended_session, homes):
@@ -283,6 +290,7 @@ async def test_deferred_handshakes_count_towards_a_reconnect_storm(autojump_cloc
             await client.session_granted()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("home", [1, 3])
 @pytest.mark.parametrize(("timeout_ms", "renews", "kept"), [(7999, True, 0), (8000, True, 1), (7999, False, 1)])
 async def test_holder_with_a_short_session_is_not_parked(autojump_clock, home, timeout_ms, renews, kept):
@@ -305,6 +313,7 @@ async def test_holder_is_recognized_before_its_first_renewal(autojump_clock, tim
         assert (outcome.kept, outcome.closed) == (kept, {} if kept else {Reason.SHORT_SESSION: 1})
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("voters", [3, 5])
 async def test_sync_resubmitted_by_the_new_leader_does_not_wait_for_a_heartbeat(autojump_clock, voters):
     async with open_stage(voters) as it:
@@ -324,6 +333,7 @@ async def test_return_to_the_same_leader_closes_the_connections(autojump_clock):
         await assert_closed(it, client, Reason.OTHER_EPOCH)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("kind", ["off", "java"])
 @pytest.mark.parametrize(
     ("other", "home", "reason"), [(3, 1, Reason.UNSUPPORTED), (2, 1, Reason.UNSUPPORTED), (1, 2, Reason.MISSED_MOVE)]

@@ -10,6 +10,7 @@ from trioquorum.testing import open_ensemble
 from trioquorum_transports.memory import MemoryNetwork
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [2, 3])
 @pytest.mark.parametrize("delay_s", [0.08, 0.2, 0.5])

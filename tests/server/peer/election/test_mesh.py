@@ -549,6 +549,7 @@ def late(error: OSError, for_s: float) -> Late:
     return transport
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("error", "for_s"), [(UNRESOLVED, 1000.0), (TAKEN, 9.0)])
 @pytest.mark.slow
 async def test_transient_bind_error_is_retried(error: OSError, for_s: float, autojump_clock: MockClock) -> None:

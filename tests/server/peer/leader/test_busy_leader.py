@@ -71,6 +71,7 @@ def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatc
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("turn_s", [1.5, 3])
 def test_load_that_stalls_each_leader_for_seconds_replaces_only_the_first(turn_s, monkeypatch):
     """The first stall cannot be told from a dead machine (failover.md, A silent leader)."""
@@ -104,6 +105,7 @@ def test_slow_links_of_a_busy_leader_are_still_detected(turn_s, idle_s, monkeypa
     seeded.run(1, main)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("flush_s", "link_s", "blamed"), [(0.4, LINK_S, LeaderIsSlow), (0.002, 0.6, LeaderIsFar)])
 def test_handover_under_large_writes_names_its_cause(flush_s, link_s, blamed):

@@ -46,6 +46,7 @@ async def open_five():
             yield ensemble, client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies_silently", [False, True])
 async def test_lost_disk_establishes_no_second_leader(autojump_clock, dies_silently):
     async with open_five() as (ensemble, client):

@@ -35,6 +35,8 @@ async def test_successor_leads_without_election(autojump_clock: MockClock) -> No
     assert elected == []
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("seed", range(8))
 def test_wait_serving_after_handover_in_new_ensemble_returns_successor(seed: int) -> None:
     async def hand_over() -> None:

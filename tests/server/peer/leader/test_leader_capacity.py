@@ -35,6 +35,7 @@ def subscribe(ensemble, kind):
     return seen
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.slow
 @pytest.mark.parametrize("own", ["memory", "disk"])
 @pytest.mark.parametrize(
@@ -91,6 +92,7 @@ async def test_a_requested_handover_prefers_a_follower_with_capacity(full, autoj
         assert await ensemble.peers[leader].leadership.hand_over() == followers[1 - full]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("flush_s", "leaves"), list(itertools.product([0.06, 0.15], [False, True])))
 @pytest.mark.slow
 async def test_a_handover_waits_for_slow_flushes_under_load(flush_s, leaves, autojump_clock):

@@ -21,6 +21,7 @@ async def seconds_until_replaced(it, fault="dead"):
     return trio.current_time() - began
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("fault", ["dead", "frozen", "cut off", "mute"])
 @pytest.mark.parametrize("voters", [3, 5])
 @freezable
@@ -61,6 +62,7 @@ DISTURBANCES = [
 ]
 
 
+@pytest.mark.sampled(12)
 @pytest.mark.parametrize(
     ("target", "fault", "seconds", "voters", "phase_s"),
     sample([(*each, voters, phase_s) for each, voters, phase_s in product(DISTURBANCES, (3, 5), (0, 0.98))], quick=8),
@@ -87,6 +89,7 @@ async def test_leader_stays_if_its_links_recover_one_retransmission_after_the_ot
         assert it.ended_roles() == []
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("voters", "stall_s", "gap_s"), sample(product((3, 5), (2, 3, 8), (1.3, 10, 60)), quick=[(3, 3, 10)], long=6)
 )
@@ -100,6 +103,7 @@ async def test_load_that_stalls_every_leader_causes_at_most_one_election(voters,
         assert len(it.new_terms()) - len(it.events(LeaderIsSlow)) <= 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("silent_s", "calm_s"), [(4, 125), (12, 1)], ids=["an old stall", "a recent failure"])
 @freezable
 async def test_only_a_recent_stall_delays_the_next_failover(silent_s, calm_s):
@@ -138,6 +142,8 @@ async def seconds_until_expiry(it, fail):
     return next(each.time_s for each in it.events(SessionExpired) if each.peer != it.leader) - began
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("winner", ["left early", "lost its link", "restarted", "crashes", "hands over"])
 @freezable
 async def test_sessions_get_the_time_for_which_the_old_leader_may_serve(winner):

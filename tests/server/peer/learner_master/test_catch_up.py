@@ -62,6 +62,7 @@ def _small_frames(monkeypatch):
     monkeypatch.setattr(learner, "BACKLOG_BYTES_MAX", 20_000)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("joiner", "masters", "mode", "limits"),
@@ -96,7 +97,7 @@ async def test_a_slow_transfer_under_writes_succeeds_at_once(autojump_clock, joi
         assert received == sorted(received)
 
 
-@pytest.mark.long
+@pytest.mark.daily
 async def test_a_learner_that_cannot_gain_on_the_writes_is_dropped_with_the_reason(autojump_clock):
     network, limits = MemoryNetwork(), Limits(**SMALL, learner_queue_bytes_max=30_000)
     async with open_ensemble(network, settings=settings("SNAP"), limits=limits) as ensemble:
@@ -161,7 +162,7 @@ def assert_retry_in_one_term(ensemble):
     assert [it.event.learner for it in events_of(ensemble, LearnerSyncing)].count(2) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("reset_at_s", [5, 18.5, 25])
 async def test_a_new_leader_keeps_its_term_if_slow_snapshots_are_interrupted(autojump_clock, reset_at_s):
     network = MemoryNetwork()
@@ -177,6 +178,7 @@ async def test_a_new_leader_keeps_its_term_if_slow_snapshots_are_interrupted(aut
         assert_retry_in_one_term(ensemble)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("restart_at_s", [2, 22, 40])
 async def test_a_new_leader_keeps_its_term_if_followers_restart_while_they_load(
@@ -195,7 +197,7 @@ async def test_a_new_leader_keeps_its_term_if_followers_restart_while_they_load(
         assert_retry_in_one_term(ensemble)
 
 
-@pytest.mark.slow
+@pytest.mark.daily
 @pytest.mark.parametrize("start_gap_s", [1.5, 5])
 @pytest.mark.parametrize("slow_part", ["link", "load"])
 async def test_a_new_leader_keeps_its_term_if_a_stalled_snapshot_arrives_on_its_retry(
@@ -220,6 +222,7 @@ async def test_a_new_leader_keeps_its_term_if_a_stalled_snapshot_arrives_on_its_
         assert_retry_in_one_term(ensemble)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 5])
 @pytest.mark.parametrize("start_gap_s", [0, 3])
@@ -254,6 +257,7 @@ async def test_a_transfer_that_stops_making_progress_is_given_up(autojump_clock)
         assert "made no progress for 10 s" in events_of(ensemble, LearnerLeft)[0].event.reason
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("breaks", [False, True])
 async def test_a_large_tree_is_freed_before_its_replacement_is_built(autojump_clock, monkeypatch, breaks):

@@ -32,6 +32,7 @@ def at_each(homes):
     return pytest.mark.parametrize(("home", "options"), homes.values(), ids=homes)
 
 
+@pytest.mark.sampled(3)
 @at_each(HOMES | OTHER_HOMES | BEHIND_A_FOLLOWER)
 async def test_first_read_sees_the_write_of_the_previous_connection(autojump_clock, home, options):
     async with open_stage(5, **options) as it:
@@ -42,6 +43,7 @@ async def test_first_read_sees_the_write_of_the_previous_connection(autojump_clo
         assert (await call(await it.connect(home, previous), exists(1, "/lock"))).err == 0
 
 
+@pytest.mark.sampled(2)
 @at_each(HOMES | BEHIND_A_FOLLOWER)
 async def test_first_read_waits_for_a_quorum(autojump_clock, home, options):
     async def read():
@@ -58,6 +60,8 @@ async def test_first_read_waits_for_a_quorum(autojump_clock, home, options):
         assert replies[0].err == 0
 
 
+@pytest.mark.slow
+@pytest.mark.sampled(3)
 @at_each(OTHER_HOMES)
 @pytest.mark.parametrize("fault", ["partition", "crash"])
 async def test_learner_that_keeps_no_connections_needs_no_quorum_and_none_are_kept(
@@ -77,6 +81,7 @@ async def test_learner_that_keeps_no_connections_needs_no_quorum_and_none_are_ke
         assert (await it.outcome(2)).closed == {Reason.MISSED_MOVE: 1}
 
 
+@pytest.mark.sampled(2)
 @at_each(HOMES)
 async def test_handshake_and_pings_need_no_quorum_but_a_write_does(autojump_clock, home, options):
     async with open_stage(5, **options) as it:
@@ -104,6 +109,7 @@ async def test_reconnect_does_not_wait_for_the_write_of_another_session(autojump
             assert (await call(await it.connect(home, other), exists(1, "/a"))).err == Code.NONODE
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(("voters", "home"), [(3, 1), (3, 3), (5, 1), (5, 5)])
 async def test_first_sync_takes_no_longer_than_with_the_setting_off(autojump_clock, voters, home):
     """A lock holder renews its lease with a sync, and may have little of it left."""

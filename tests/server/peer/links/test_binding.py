@@ -52,6 +52,7 @@ async def test_port_opens_exactly_the_expected_addresses(autojump_clock, monkeyp
     assert machine.opened == {*situation.start, *situation.always, *(situation.leaderless if lacks_leader else ())}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [(), ("zoo1",), tuple(MEMBERS), ("zoo1", *MEMBERS)], ids=str)
 @pytest.mark.parametrize("is_ending", [False, True], ids=["begins", "ends"])
 async def test_outage_opens_nothing_whenever_it_begins_or_ends(autojump_clock, monkeypatch, is_ending, slow):

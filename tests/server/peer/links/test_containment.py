@@ -211,6 +211,7 @@ CASES = {
 CI_CASES = ["send_nowait-LinkClosed", "accept-LinkClosed", "listen-SystemExit", "aclose-OSError", "read-RuntimeError"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("case", sample(CASES, long=CI_CASES))
 def test_no_failure_stops_a_peer(case, caplog):
     """Fail the first, the second, a middle and the last call of the method, on each end of each kind of port."""
@@ -231,6 +232,7 @@ def test_no_failure_stops_a_peer(case, caplog):
                 assert len(logged) == 1, (site, moment)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("method", ["send_nowait", "deliver"])
 async def test_leader_keeps_its_term_when_one_link_fails(autojump_clock, method, error):

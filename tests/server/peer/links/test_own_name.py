@@ -127,6 +127,7 @@ NAMED_PORTS = {
 """A configuration that names the machine in one port, and what ``check`` does if that name's address is unlisted."""
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("record", ["unlisted", "listed", "unresolved"])
 @pytest.mark.parametrize("kind", NAMED_PORTS)
 def test_check_reports_a_name_with_only_an_unlisted_address(kind, record, dns_server, tmp_path, monkeypatch):

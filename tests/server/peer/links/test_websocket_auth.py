@@ -197,6 +197,7 @@ async def test_untrusted_peer_certificate_is_rejected(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("elsewhere", ["10.9.8.7", "10.0.0.0/8"])
 @pytest.mark.slow
 async def test_hostname_verification_can_be_disabled(tmp_path: Path, elsewhere: str) -> None:
@@ -369,6 +370,7 @@ async def test_separate_client_and_server_certificates(tmp_path: Path) -> None:
         assert await accepted.receive() == b"hello"
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
 @pytest.mark.slow
 async def test_certificate_rejection_is_reported_on_both_ends(tmp_path: Path, version: str) -> None:

@@ -389,8 +389,8 @@ def test_encoding_a_proposal_without_memory_raises_instead_of_crashing():
     assert subprocess.run([sys.executable, "-c", CAPPED], check=False).returncode == 42
 
 
+@pytest.mark.daily
 @linux_only
-@pytest.mark.long
 @pytest.mark.realtime
 async def test_a_real_server_under_an_rlimit_survives_being_filled_twice(tmp_path):
     [port] = free_ports(1)

@@ -409,6 +409,7 @@ async def test_snapshot_verify_agrees_with_recovery(name: str, tmp_path: Path) -
         assert outcome.skipped == ((newest,) if problem_of(tmp_path / newest) else ())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [LOG, SNAPSHOT])

@@ -122,6 +122,7 @@ INCOMPLETE_LOGS = {"lost": {"log_end": TARGET}, "not received": {"log_end": TARG
 LOGS = {"complete": {}, "ZooKeeper's": {"marker": None}, **INCOMPLETE_LOGS}
 
 
+@pytest.mark.sampled(6)
 @each_tool
 @each_change
 @pytest.mark.parametrize("log", LOGS)
