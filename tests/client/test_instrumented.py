@@ -1,7 +1,6 @@
 """The client in processes that real libraries have changed. Each runs in its own process, and exports nothing."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import pytest
 
 from tests.kit.launcher import free_ports, wait_until
 from trioquorum.client import blocking
+from trioquorum.system.introspection.fork_hooks import is_uwsgi_worker_without_hooks
 
 pytestmark = [pytest.mark.long, pytest.mark.realtime, pytest.mark.timeout(120)]
 
@@ -181,8 +181,16 @@ def test_django_under_uwsgi_with_the_fork_hooks_that_the_manual_requires(uwsgi):
     for _ in range(4):
         with direct.open(f"http://127.0.0.1:{port}/", timeout=60) as response:
             assert response.read() == b"(True, 1, True)", log.read_text()
-    warned = re.findall(r"forked the worker (\d+) .*--py-call-uwsgi-fork-hooks", log.read_text())
-    assert 0 < len(warned) == len(set(warned))
+    assert "forked the worker" not in log.read_text()
+
+
+def test_uwsgi_worker_without_hooks_is_recognized(monkeypatch):
+    """Such a worker can crash at random, so a changed process id stands in for the fork."""
+    monkeypatch.setitem(sys.modules, "uwsgi", SimpleNamespace())
+    assert not is_uwsgi_worker_without_hooks()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: -1)
+        assert is_uwsgi_worker_without_hooks()
 
 
 def test_uwsgi_without_threads_is_refused(monkeypatch):

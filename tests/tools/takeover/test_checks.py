@@ -13,7 +13,6 @@ from tests.kit.certificates import Authority, peer_sasl, peer_tls
 from trioquorum.tools.backup.archive import Counts
 from trioquorum.tools.takeover import admission, checks
 from trioquorum.tools.takeover.checks import (
-    File,
     Member,
     Server,
     Survey,
@@ -25,6 +24,7 @@ from trioquorum.tools.takeover.checks import (
     remarks,
     replacement_order,
 )
+from trioquorum.tools.takeover.files import File
 from trioquorum.tools.takeover.needs import DataRequirements
 from trioquorum.transport import Address
 from trioquorum.zab.quorum import Member as Voter, QuorumConfig

@@ -6,7 +6,8 @@ import pytest
 
 from trioquorum.config import PeerSpec, ServerConfig
 from trioquorum.config.security import PeerKerberosSettings, PeerSaslSettings
-from trioquorum.tools.takeover.checks import File, Member, Server, incompatibilities
+from trioquorum.tools.takeover.checks import Member, Server, incompatibilities
+from trioquorum.tools.takeover.files import File
 from trioquorum.tools.takeover.principals import find_warnings
 from trioquorum.transport import Address
 

@@ -1,14 +1,6 @@
 """Detects processes without real threads, in which Trio cannot run: gevent, eventlet, and some uWSGI set-ups."""
 
-import os
 import sys
-from typing import Final
-
-_HOOKED_PIDS: Final = {os.getpid()}
-"""The process that imported this module, and its descendants in which Python's at-fork hooks have run."""
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=lambda: _HOOKED_PIDS.add(os.getpid()))
 
 
 def refuse_green_threads(feature: str) -> None:
@@ -30,8 +22,3 @@ def refuse_uwsgi_without_threads(feature: str) -> None:
     """Raise RuntimeError if uWSGI runs threads only during requests, so that a session would expire between them."""
     if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
         raise RuntimeError(f"{feature} of trioquorum needs a background thread; run uWSGI with --enable-threads")
-
-
-def is_uwsgi_worker_without_hooks() -> bool:
-    """Return whether uWSGI has forked this process after the import of trioquorum, without Python's at-fork hooks."""
-    return "uwsgi" in sys.modules and os.getpid() not in _HOOKED_PIDS

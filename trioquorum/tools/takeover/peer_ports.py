@@ -26,7 +26,8 @@ from trioquorum.config.server import PEER_ID_MAX
 from trioquorum.errors import TrioquorumError
 from trioquorum.server.tls.settings_checks import has_shared_ca
 from trioquorum.tools.monitor.admin_client import Credentials, get_json
-from trioquorum.tools.takeover.checks import File, Server
+from trioquorum.tools.takeover.checks import Server
+from trioquorum.tools.takeover.files import File
 from trioquorum.transport import Address, ByteLink, Transports
 from trioquorum.wire.election import Notification, PeerState, encode_java_hello, encode_java_notification
 

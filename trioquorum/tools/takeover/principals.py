@@ -8,16 +8,14 @@ the KDC counts towards a lockout.
 
 from collections.abc import Collection, Iterator, Sequence
 from itertools import permutations
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from trioquorum.config import ServerConfig
 from trioquorum.config.checks import peer_addresses
 from trioquorum.config.keytabs import find_peer_kerberos
 from trioquorum.config.peer_principals import Principal, describe_wrong_service
+from trioquorum.tools.takeover.files import File, Kind
 from trioquorum.transport import WILDCARD_HOSTS
-
-if TYPE_CHECKING:
-    from trioquorum.tools.takeover.checks import File, Kind
 
 Version = tuple[int, int, int]
 

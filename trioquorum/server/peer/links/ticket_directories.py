@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory, gettempdir
 from typing import Final
 
 from trioquorum.system.platforms.files import close_lock, lock_file, open_lock
+from trioquorum.system.platforms.processes import user_id
 
 SHARED_MEMORY: Final = Path("/dev/shm")
 """The preferred location, because it never reaches a disk, and because the systemd unit makes ``/tmp`` read-only."""
@@ -48,7 +49,7 @@ def _choose_parent() -> Path:
 
 def _is_own(directory: Path) -> bool:
     """Return whether this user has created ``directory``. Every user can write to its parent, except on Windows."""
-    return not directory.is_symlink() and (not hasattr(os, "geteuid") or directory.lstat().st_uid == os.geteuid())
+    return not directory.is_symlink() and user_id() in (None, directory.lstat().st_uid)
 
 
 @contextmanager
