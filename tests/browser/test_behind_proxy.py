@@ -13,8 +13,7 @@ from playwright.sync_api import Browser, expect
 from tests.browser.conftest import Watched
 from tests.browser.kit import expect_write
 from tests.browser.proxies import NGINX, nginx, running
-from tests.kit.launcher import WITHIN_S
-from trioquorum.tools.local.ensemble import free_ports
+from tests.kit.launcher import WITHIN_S, free_ports
 
 pytestmark = [
     pytest.mark.realtime,

@@ -6,10 +6,9 @@ import pytest
 from playwright.sync_api import expect
 
 from bench.harness import wire
-from tests.kit.launcher import WITHIN_S, Server, peer_table, serve_command
+from tests.kit.launcher import WITHIN_S, Server, free_ports, peer_table, serve_command
 from trioquorum.server.admin.client_list import CLIENTS_MAX
 from trioquorum.system.platforms.processes import raise_open_file_limit
-from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

@@ -7,9 +7,8 @@ from playwright.sync_api import expect
 
 from tests.browser.conftest import CHROMIUM, Watched
 from tests.kit.certificates import Authority
-from tests.kit.launcher import Server, peer_table, serve_command
+from tests.kit.launcher import Server, free_ports, peer_table, serve_command
 from trioquorum.client.blocking import Client
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.wire.records import Acl, Perm
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow, pytest.mark.interop]

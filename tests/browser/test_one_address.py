@@ -9,11 +9,10 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.browser.proxies import NGINX, nginx, tunnel
-from tests.kit.launcher import WITHIN_S, serve_command
+from tests.kit.launcher import WITHIN_S, free_ports, serve_command
 from tests.kit.processes import Ensemble
 from tests.server.admin.servers import Administered
 from trioquorum.client.blocking import Client
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.wire.records import Acl, Perm
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.interop]

@@ -7,8 +7,7 @@ from playwright.sync_api import expect
 
 from tests.browser.conftest import CHROMIUM
 from tests.kit.certificates import Authority
-from tests.kit.launcher import Server, peer_table, serve_command
-from trioquorum.tools.local.ensemble import free_ports
+from tests.kit.launcher import Server, free_ports, peer_table, serve_command
 
 pytestmark = [pytest.mark.realtime, pytest.mark.long, pytest.mark.interop]
 

@@ -17,13 +17,13 @@ from tests.kit.launcher import (
     Server,
     ServerGroup,
     four_letter,
+    free_ports,
     port_tables,
     serve_command,
     write_zoo_cfg,
 )
 from tests.kit.processes import Served
 from trioquorum.server.tls import key_stores
-from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
 

@@ -16,7 +16,7 @@ import pytest
 import trio
 from typer.testing import CliRunner, Result
 
-from tests.kit.launcher import WITHIN_S
+from tests.kit.launcher import WITHIN_S, free_ports
 from tests.server.storage.kit import directory, tree_of
 from trioquorum import cli
 from trioquorum.cli import serve
@@ -24,7 +24,6 @@ from trioquorum.errors import ConfigError
 from trioquorum.server.process import lifecycle
 from trioquorum.server.process.build import BUILD
 from trioquorum.server.storage.completeness import encode_complete
-from trioquorum.tools.local.ensemble import free_ports
 
 # ----------------------------------------------------------------------------------------------------------------------
 # ``trioquorum serve``: which configuration it asks for, and how it starts, stops and fails, with a stand-in peer.

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 import trioquorum
+from tests.kit.launcher import free_ports
 from trioquorum.client import connect_tcp
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.events import DynamicFileNotWritten, Elected, Established, Events, MembershipChanged
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.tree.acl import digest_id
 
 pytestmark = pytest.mark.realtime

@@ -7,7 +7,7 @@ from importlib.resources import files
 import pytest
 import trio
 
-from trioquorum.tools.local.ensemble import free_ports
+from tests.kit.launcher import free_ports
 from trioquorum.transport import Address, Transports
 from trioquorum_transports.memory import MemoryNetwork
 

@@ -19,14 +19,13 @@ from kazoo.security import make_acl
 from tests.compatibility.interop.kazoo_suite.run import run
 from tests.compatibility.interop.kdc import CLIENT, LOCALHOST, REALM, SERVER, TRUSTED, needs_kdc
 from tests.kit.certificates import Authority, subject
-from tests.kit.launcher import WITHIN_S, Zookeeper, four_letter, java_command, java_missing, wait_until
+from tests.kit.launcher import WITHIN_S, Zookeeper, four_letter, free_ports, java_command, java_missing, wait_until
 from tests.kit.processes import Ensemble
 from trioquorum.config import ServerConfig
 from trioquorum.config.security import AuthSettings
 from trioquorum.config.zookeeper.zoo_cfg import load_zoo_cfg
 from trioquorum.errors import ConfigError
 from trioquorum.server.pipeline.kerberos import REPLAY_CACHE, acceptor
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.tree.acl import digest_id
 from trioquorum.wire.sasl import SaslFailed
 

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.kit.launcher import free_ports
 from tests.kit.samples import sample
 from tests.tools.backup.directories import lay_out
 from trioquorum.config.zookeeper import java_options
-from trioquorum.tools.local.ensemble import free_ports
 
 pytestmark = pytest.mark.realtime
 

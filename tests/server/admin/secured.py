@@ -9,11 +9,11 @@ import trio
 from msgspec import structs
 from trio_websocket import wrap_client_stream
 
+from tests.kit.launcher import free_ports
 from trioquorum.config import standalone
 from trioquorum.events import Audited, ClientsListening, Events
 from trioquorum.server.admin.server import serve
 from trioquorum.server.admin.settings import build_admin_settings
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.transport import Address
 from trioquorum.wire.records import Acl, CreateFlag, CreateRequest, Op, Perm
 

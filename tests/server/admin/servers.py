@@ -10,12 +10,12 @@ from urllib.request import Request, urlopen
 import trio
 from msgspec import structs
 
+from tests.kit.launcher import free_ports
 from tests.kit.processes import Ensemble
 from trioquorum.config import standalone
 from trioquorum.events import ClientsListening, Events
 from trioquorum.server.admin.server import serve as run_server
 from trioquorum.server.admin.settings import AdminSettings
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.transport import Address
 
 ROOT = {"Authorization": "digest super:secret"}

@@ -15,7 +15,7 @@ import trio
 from kazoo.client import KazooClient
 from typer.testing import CliRunner
 
-from tests.kit.launcher import WITHIN_S, Zookeeper, wait_until
+from tests.kit.launcher import WITHIN_S, Zookeeper, free_ports, wait_until
 from tests.kit.processes import tree_of
 from tests.server.admin.servers import ROOT, Administered, server
 from trioquorum.cli import app
@@ -28,7 +28,6 @@ from trioquorum.server.admin.http import Head
 from trioquorum.server.admin.settings import AdminLimits
 from trioquorum.server.storage.offline.snapshots import load
 from trioquorum.server.storage.snapshot_format import snapshot_chunks
-from trioquorum.tools.local.ensemble import free_ports
 from trioquorum.tools.monitor import admin_client
 from trioquorum.transport import Address
 from trioquorum.tree.data_tree import DataTree
