@@ -296,6 +296,7 @@ def test_deletion_in_two_stages_is_restored_without_reverting_a_write(
     assert (len(client.get_children(f"{top}/items")), client.get(f"{top}/color")[0]) == (size, b"red")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("action", "answer", "confirmation"),
     [

@@ -37,6 +37,7 @@ def check_refusal(scene, top, folder, says):
         assert values(scene, top) == before
 
 
+@pytest.mark.slow
 @needs_git
 @pytest.mark.parametrize("leftover", [None, ".DS_Store"])
 def test_missing_submodule_is_refused(scene, top, tmp_path, leftover):
@@ -51,6 +52,7 @@ def test_missing_submodule_is_refused(scene, top, tmp_path, leftover):
     check_refusal(scene, top, tmp_path / "job/config", "git submodule update")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @needs_git
 @pytest.mark.parametrize(
@@ -77,6 +79,7 @@ def test_sparse_checkout_does_not_prune_the_omitted_files(scene, top, tmp_path, 
     assert values(scene, top) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a/[x] y", "a/.value"])
 @pytest.mark.parametrize("newline", [b"\n", b"\r\n"])
 def test_lfs_pointer_is_refused(scene, top, tmp_path, name, newline):
@@ -106,6 +109,7 @@ def test_ignored_file_is_refused(scene, top, tmp_path, monkeypatch, name):
     check_refusal(scene, top, fill(tmp_path, {name: b"secret"}) / "config", "is ignored by git")
 
 
+@pytest.mark.slow
 @needs_git
 @pytest.mark.parametrize(
     "rules",
@@ -219,6 +223,7 @@ def test_pattern(pattern, matches, others, prefix):
     assert [path for path in paths if Exclusions([pattern]).matches(prefix or "/", prefix + path)] == matches.split()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pattern", ["", "/", "..", "a//b", "!a", "a/.value", "{top}/extra", "config/extra", "extra,b", "{{extra,b}}"]
 )
@@ -236,6 +241,7 @@ def test_pattern_does_not_backtrack(pattern, path):
     assert not Exclusions([pattern]).matches("/", path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "stops_overwrite"),
     [
@@ -254,6 +260,7 @@ def test_unmatched_pattern_stops_a_deletion_or_a_similar_overwrite(scene, top, t
     assert "/extra" not in values(scene, top)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("patterns", "code"),
     [

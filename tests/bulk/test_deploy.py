@@ -85,6 +85,7 @@ def test_commands_work_on_zookeeper(tmp_path):
         server.stop()
 
 
+@pytest.mark.slow
 def test_dry_run_deploy_and_undo(scene, top, tmp_path):
     fill(tmp_path, {"color": b"blue", "old/flag": b"on", ".hg/hgrc": b"secret", "new/.gitkeep": b""})
     expect(scene.run("deploy", tmp_path, top, "--dry-run"), says=f"would create {top}/color")

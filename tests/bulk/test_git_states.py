@@ -115,6 +115,7 @@ def read_in_state(tmp_path, change, position):
     return {folder / path[1:]: node.data for path, node in znodes.items() if node.data is not None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "position"), sample(product(BAD, POSITIONS), quick=3))
 def test_bad_state_is_refused_with_its_file_and_a_remedy(tmp_path, state, position):
     change, refusal = BAD[state]

@@ -90,6 +90,7 @@ def test_lock_inherits_a_usable_acl_and_is_otherwise_open(scene, login, name):
     assert list_new_acls(scene, top) == [acl_entries(expected or OPEN)] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARENTS)
 def test_typed_acl_replaces_the_inherited_one(scene, login, name):
     top = create_parent(scene, PARENTS[name][0])

@@ -62,6 +62,7 @@ def test_value_behind_a_login_is_printed_only_on_request(scene, tmp_path, login)
         assert ("value-" in output, "--show-values" in output) == (is_shown, not is_shown)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("later", ["kept", "deleted", "replaced"])
 @pytest.mark.parametrize("is_restricted", [False, True])

@@ -146,6 +146,7 @@ def test_what_is_hidden_in_the_past_is_counted_or_refused(server):
     assert (refused.exit_code, "1 znode hidden from you" in refused.stderr) == (6, True)
 
 
+@pytest.mark.slow
 def test_sessions_are_listed_with_their_ephemerals(server):
     server.client.create("/held", ephemeral=True)
     found = [json.loads(line) for line in run("sessions", "--json", "-E", server.hosts).stdout.splitlines()]
@@ -154,6 +155,7 @@ def test_sessions_are_listed_with_their_ephemerals(server):
     assert own["client"] in run("sessions", "-E", server.hosts).stdout
 
 
+@pytest.mark.slow
 def test_quotas_are_set_listed_and_removed(server):
     def quota(*words):
         return run("quota", *words, "-E", server.hosts)

@@ -109,6 +109,7 @@ def test_first_plain_port_beside_tls_must_be_explicit(uses_tls, listed, added):
         _reject_first_plain_port(f"server.2=b:2888:3888{added}", known, uses_tls=uses_tls)
 
 
+@pytest.mark.slow
 def test_command_above_the_connection_limit_names_that_limit():
     with ZooKeeper(1, {"limits": {"connections_per_ip_max": 1}}) as full:
         host, port = full.hosts.split(":")

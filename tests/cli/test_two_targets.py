@@ -64,6 +64,7 @@ def test_admin_option_overrides_an_environment_without_a_chroot(scene, foreign):
     assert run(scene, foreign, "prompt").exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["explain", "tasks", "top"])
 def test_report_names_an_admin_port_of_another_ensemble(scene, foreign, name):

@@ -126,6 +126,7 @@ def test_word_that_may_be_escaped_for_a_shell_is_refused(typed):
         split_line(f"set /a {typed}")
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.text("a '\"\\-=", max_size=6), max_size=4))
 def test_prompt_reads_the_commands_that_messages_suggest(words):

@@ -212,6 +212,7 @@ def test_export_and_import_exit_with_0_only_if_types_are_known_or_waived(ask):
     assert ask("export", "/a", "--no-types").exit_code == ask("import", "-", "--partial", sent=file).exit_code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["-1", "-0.5", "-.5", "-1e3", "-30s"])
 def test_negative_number_is_a_value(zookeeper, value):
     def run(*words):

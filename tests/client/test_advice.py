@@ -92,6 +92,7 @@ def test_system_error_of_a_write_names_its_usual_causes(op):
     assert "memory or disk space" in advice.add_refusal_advice(RequestFailed(Code.SYSTEMERROR), op).__notes__[0]
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_refused_connection_suggests_starting_a_server():
     with socket.socket() as closed:

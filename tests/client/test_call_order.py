@@ -169,6 +169,7 @@ def test_waiting_read_returns_before_its_watcher_is_called(backend, monkeypatch,
     assert seen == {path: ["reply", "event"] for path in PATHS}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("through", ["holder", "other"])
 @pytest.mark.parametrize("is_shielded", [False, True])
@@ -211,6 +212,7 @@ def test_calls_of_threads_keep_their_order_across_a_reconnect(zookeeper, monkeyp
         assert [each.result().version for each in writes] == list(range(1, 21))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_bare", [False, True], ids=["block", "acquire and release"])
 @pytest.mark.parametrize("waits_for", ["slot", "connection"])
 async def test_calls_that_wait_under_a_lock_precede_its_release(waits_for, is_bare, autojump_clock, monkeypatch):
@@ -311,6 +313,7 @@ HOLDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("situation", ["healthy", "local sessions", "lost renewal"])
 @pytest.mark.parametrize("holder", HOLDERS)
 async def test_first_create2_of_a_holder_is_checked_and_not_overtaken(autojump_clock, holder, situation):

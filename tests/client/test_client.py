@@ -40,6 +40,7 @@ def test_create_all_node_types(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.slow
 def test_set_checks_version_and_get_children_lists_names(backend, place):
     async def scene(client: Client) -> None:
         await client.ensure("/a/b/c")
@@ -58,6 +59,7 @@ def test_set_checks_version_and_get_children_lists_names(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.slow
 def test_create_with_parents_and_recursive_delete(backend, place):
 
     async def scene(client: Client) -> None:
@@ -101,6 +103,7 @@ def test_multi_and_multi_read(backend, place):
     use(backend, place, scene)
 
 
+@pytest.mark.slow
 def test_acls_and_authentication(backend, place):
     async def scene(client: Client) -> None:
         await client.create("/a")

@@ -47,6 +47,7 @@ def logged_errors(caplog):
     return [each for each in caplog.records if each.levelno == logging.ERROR]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @realtime
 def test_run_continues_and_the_letters_can_be_put_back_and_discarded(backend, place, caplog):

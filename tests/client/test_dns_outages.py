@@ -65,6 +65,7 @@ async def wait_until(condition):
             await anyio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("fault", FAULTS)
@@ -190,6 +191,7 @@ def test_intermittent_dns_aborts_one_attempt_per_outage(server, dns, monkeypatch
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_new_session_is_not_opened_at_an_old_address(server, dns, fault):
@@ -312,6 +314,7 @@ async def test_older_ensemble_at_an_old_address_is_not_taken_for_data_loss(serve
             assert client.session == session
 
 
+@pytest.mark.slow
 async def test_expiry_is_noticed_although_every_lookup_is_slow(server, dns, monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **options: time.sleep(0.2) or dns(*args, **options))
     async with connect_tcp(f"a.test:{server.port}") as client:

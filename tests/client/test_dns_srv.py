@@ -60,6 +60,7 @@ def port():
         yield int(zookeeper.hosts.rpartition(":")[2])
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_client_finds_a_server_that_is_listed_later(records, port, backend):

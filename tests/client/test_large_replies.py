@@ -26,6 +26,7 @@ def crowded(client, path, monkeypatch):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_retry_raises_and_the_session_survives(server, crowded, backend):

@@ -152,6 +152,7 @@ async def seconds_to_reconnect(it, slow_down):
         return [back_at - lost_at for lost_at, back_at in zip(changes[::2], changes[1::2], strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("handshake_s", [0.7, 0.9, 1.2, 2.4])
 @pytest.mark.parametrize("voters", [3, 5])
@@ -194,6 +195,7 @@ async def test_distant_server_is_not_left_again_for_near_ones_that_time_out(vote
             assert trio.current_time() - began < 9
 
 
+@pytest.mark.slow
 @freezable
 async def test_holders_on_a_slow_link_survive_the_loss_of_their_server():
     async def hold(number):

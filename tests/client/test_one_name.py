@@ -157,6 +157,7 @@ async def test_tls_client_leaves_a_frozen_server_behind_a_load_balancer(network,
             await trio.to_thread.run_sync(lambda: anyio.run(connect, backend=backend))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "addresses", "expected"),
     [
@@ -256,6 +257,7 @@ async def test_set_hosts_ends_the_wait_for_the_first_lookup(network):
             assert await client.exists("/")
 
 
+@pytest.mark.slow
 async def test_failure_names_every_address(network):
     network.addresses, network.refusing = [*V4[:2], V6[0]], {*V4, *V6}
     async with connect_tcp(NAME, wait=False) as client:

@@ -251,6 +251,7 @@ def test_invalid_path_and_watch_are_rejected_locally(run, zookeeper):
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.realtime
 def test_connect_failure_names_server(run, zookeeper):

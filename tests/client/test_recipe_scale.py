@@ -52,6 +52,7 @@ def test_workers_list_a_backlog_once_per_connection(workers, timeout):
     run(0, main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", ["slow", "failing"])
 def test_long_jobs_and_pauses_list_the_backlog_once(outcome):
     async def main():

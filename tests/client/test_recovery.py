@@ -175,6 +175,7 @@ async def test_write_waits_for_the_quorum_beside_a_read_only_server(autojump_clo
         assert [f"/{name}" for name in await client.get_children("/") if "job" in name] == outage.results
 
 
+@pytest.mark.slow
 async def test_full_pipeline_is_recovered_across_the_wrap_around_of_xids(autojump_clock):
     async with serving() as ensemble, ensemble.client() as client:
         await client.create("/a")
@@ -261,6 +262,7 @@ async def test_small_batch_is_sent_again_whole(autojump_clock):
     assert (outage.results, sizes) == ([None], [3])
 
 
+@pytest.mark.slow
 async def test_servers_keep_the_results_of_a_thousand_operations(autojump_clock):
     operations = 20
     async with serving() as ensemble, ensemble.client() as client:
@@ -301,6 +303,7 @@ async def test_unknown_outcome_is_logged_with_its_reason(autojump_clock, options
         assert (await client.set("/a", b"2")).version == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows_another", [True, False])
 async def test_another_server_is_asked_after_a_snapshot(autojump_clock, knows_another):
     async with serving(limits=Limits(snap_count=2, committed_log_txns_max=2)) as ensemble:
@@ -326,6 +329,7 @@ async def test_another_server_is_asked_after_a_snapshot(autojump_clock, knows_an
             assert (await client.exists("/a")).version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owns", ["nothing", "ephemeral", "bound-ephemeral", "lock", "lock-of-another-client"])
 async def test_held_call_fails_before_its_caller_can_be_replaced(autojump_clock, owns):
     async with (

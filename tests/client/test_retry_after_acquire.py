@@ -24,6 +24,7 @@ ATTEMPTS = ("one request", "slow function")
 """The slow function begins under the lock, and makes its request only after the partition."""
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("partition_s", [15, 22, 29, 60])
 @pytest.mark.parametrize("is_reported", [False, True])
@@ -58,6 +59,7 @@ async def test_async_retry(kind, attempt, is_reported, partition_s, autojump_clo
         assert (await holder.retry(holder.get, "/"))[0] == b"new", "a later retry is not refused"
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("partition_s", [18, 25, 60])
 @pytest.mark.parametrize("releaser", ["another task", "its child", "the retried function"])

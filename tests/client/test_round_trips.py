@@ -18,6 +18,7 @@ from trioquorum.wire.records import Op
 ROUND_TRIP_S = 2 * ONE_WAY_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_step(scenario):
     play(SCENARIOS[scenario])
@@ -82,6 +83,7 @@ def test_lock_whose_znode_is_unreadable_is_refused_every_time():
     play(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["lost reply", "lost reply without recovery", "cancellation"])
 @pytest.mark.parametrize("recipe", ["lock", "queue"])
 def test_fault_at_any_request_leaves_nothing_behind(recipe, fault, monkeypatch):

@@ -107,6 +107,7 @@ def test_state_is_closed_while_the_client_is_not_open(server):
         assert (client.state, bound.state) == (State.CONNECTED, State.CLOSED)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_failed_start_reports_closed():
     states = queue.SimpleQueue()
@@ -130,6 +131,7 @@ def test_close_waits_for_the_listener_to_receive_closed(server):
     assert states == [State.CONNECTED, State.CLOSED]
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_close_returns_although_a_listener_is_blocked(server):
     closed, outcomes = threading.Event(), queue.SimpleQueue()

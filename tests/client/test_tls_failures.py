@@ -24,6 +24,7 @@ async def first_failure(port, tls, caplog):
     return warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("certificate", ["missing", "untrusted"])
 async def test_refused_client_certificate_is_reported(tmp_path, caplog, certificate):
@@ -34,6 +35,7 @@ async def test_refused_client_certificate_is_reported(tmp_path, caplog, certific
     assert "certificate" in failure or "unknown ca" in failure
 
 
+@pytest.mark.slow
 async def test_plaintext_client_on_tls_port_gets_a_hint(tmp_path, caplog):
     async with serving_tls(settings(Authority(tmp_path))) as server:
         assert "require TLS" in await first_failure(server.ports["tls"], None, caplog)

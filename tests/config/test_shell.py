@@ -138,6 +138,7 @@ def by_us(directory):
     return load_zoo_cfg(directory / "zoo.cfg")[0].limits.snap_count
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("template", EVALUATED)
 def test_common_lines_evaluate_like_bash(tmp_path, template):
@@ -157,6 +158,7 @@ def as_template(line):
     return line.replace("{", "{{").replace("}", "}}")
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("line", UNRELATED)
 def test_unrelated_lines_never_stop_the_start(tmp_path, line):

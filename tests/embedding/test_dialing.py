@@ -57,6 +57,7 @@ async def copy(source, sink, scope):
 CASES = list(product(("local", "remote"), FAULTS, FAULTS, (0, 0.7, 2)))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("recovering", "its_fault", "lasting_fault", "outage_in_timeouts"),

@@ -69,6 +69,7 @@ def test_the_admin_and_metrics_ports_of_a_configuration_open(kind, tmp_path):
                 assert json.load(reply)["error"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ["Server", "Server with a file", "cluster"])
 def test_configuration_warnings_go_to_the_programs_log(entry, tmp_path, caplog):
     (tmp_path / "data/version-2").mkdir(parents=True)
@@ -105,6 +106,7 @@ def test_an_audit_record_appears_once_whatever_the_logging_setup(setup, capsys, 
     assert capsys.readouterr().err == "server: audit line='operation=create'\n"
 
 
+@pytest.mark.slow
 def test_the_switch_interval_is_restored_when_the_last_cluster_closes(tmp_path, request):
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
     sys.setswitchinterval(0.005)

@@ -187,6 +187,7 @@ def test_token_authenticates_and_the_server_warns_of_the_rest(tmp_path, scheme, 
         assert ("not encrypted" in server.output()) == (scheme != "wss")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "protection"), list(product([*ENFORCED_WITH_TOKEN, "relay"], PROTECTIONS)))
 def test_check_says_whether_a_token_lifts_its_refusal(tmp_path, scheme, protection):
     checked = check(write_peers(tmp_path, scheme, [protection]))
@@ -225,6 +226,7 @@ def test_one_uncovered_address_is_refused(tmp_path, kind):
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["client", "quorum", "election", "observer_master"])
 def test_check_refuses_a_scheme_without_a_transport(tmp_path, kind):
     checked = check(write_peers(tmp_path, "tcp", **{kind: "quic"}))

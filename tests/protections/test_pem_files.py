@@ -75,6 +75,7 @@ def ca(tmp_path):
     return Authority(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", APPENDED)
 def test_block_of_a_trust_file_is_loaded_or_refused(tmp_path, ca, form):
     append, cause = APPENDED[form]
@@ -89,6 +90,7 @@ def test_block_of_a_trust_file_is_loaded_or_refused(tmp_path, ca, form):
             assert load(key, file).cert_store_stats()[kind] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loader", KEY_LOADERS)
 @pytest.mark.parametrize("form", APPENDED)
 def test_block_of_a_chain_is_loaded_or_refused(ca, form, loader):

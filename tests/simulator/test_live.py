@@ -51,6 +51,7 @@ async def elected_instead(ensemble: MemoryEnsemble, old: int) -> int:
     return await ensemble.wait_serving(*others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_killed_leader_is_replaced_and_rejoins_as_follower(seed: int) -> None:
     async def scene(ensemble: MemoryEnsemble, peers: WatchedPeers) -> None:

@@ -89,6 +89,7 @@ def is_ordinary(plan):
     return has_defaults and all(map(plan.keeps_connections, (1, 2, 3)))
 
 
+@pytest.mark.slow
 def test_two_plans_in_ten_run_an_ordinary_ensemble():
     plans = [draw(seed, WORKLOADS) for seed in range(600)]
     assert all(sum(map(is_ordinary, plans[first : first + 10])) >= 2 for first in range(590))

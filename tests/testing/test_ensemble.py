@@ -55,6 +55,7 @@ def test_writes_continue_after_leader_crash(ensemble: ZooKeeper, client: KazooCl
     assert ensemble.tree() == {"/a": b"2"}
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_partitioned_leader_is_replaced(ensemble: ZooKeeper, client: KazooClient, is_timed: bool) -> None:
     client.create("/a", b"1")
@@ -86,6 +87,7 @@ def test_no_leader_without_quorum(ensemble: ZooKeeper) -> None:
     assert ensemble.leader in (1, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_paused_leader_is_replaced_and_rejoins(ensemble: ZooKeeper) -> None:
     leader = ensemble.leader

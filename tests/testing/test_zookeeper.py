@@ -185,6 +185,7 @@ def break_disk(zookeeper: ZooKeeper) -> None:
         zookeeper.load({"/a": b"1"})
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_server_failure_raises_server_failed() -> None:
     with (
@@ -194,6 +195,7 @@ def test_server_failure_raises_server_failed() -> None:
         break_disk(started)
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_server_failure_is_attached_to_test_exception() -> None:
     with pytest.raises(KeyError) as caught, ZooKeeper() as zookeeper:  # noqa: PT012

@@ -118,6 +118,7 @@ def start_from_script(folder, script):
     return subprocess.run(["sh", "-c", script], cwd=folder, env=variables, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "config"),
     [
@@ -182,6 +183,7 @@ def run_entrypoint_without_server(folder, *arguments, **variables):
     return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=30, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("escape", [r"\c", r"\n", r"\0101", "\\\\"])
 def test_entrypoint_interprets_no_escapes(tmp_path, escape):
     (tmp_path / "data/version-2").mkdir(parents=True)

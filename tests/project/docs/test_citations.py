@@ -58,6 +58,7 @@ def chapter_at(text: str, at: int) -> set[str]:
     return set(CHAPTER.findall(text))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", list(citing_files()), ids=lambda it: str(it.relative_to(ROOT)))
 def test_cited_sections_exist(file: Path) -> None:
     text = file.read_text()

@@ -36,6 +36,7 @@ async def crash_a_leader(ensemble: MemoryEnsemble, writers: Writers, rng: random
     await ensemble.start(*down)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("seed", sample(range(10), long=1))
 async def test_no_write_lost_across_repeated_leader_crashes(seed: int, autojump_clock: MockClock) -> None:
     rng = random.Random(seed)

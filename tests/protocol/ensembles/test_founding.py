@@ -123,6 +123,7 @@ async def test_running_survivor_is_found_at_once(wait_ms, autojump_clock):
         await assert_recovers(ensemble)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wait_ms", "absent_s"), [(0, 5), (WAIT_MS, WAIT_MS / 1000 + TERM_S)])
 async def test_survivor_that_stays_away_for_longer_than_the_wait_is_ignored(wait_ms, absent_s, autojump_clock):
     """This is the documented limit, which -1 removes."""
@@ -196,6 +197,7 @@ async def test_bare_quorum_founds_after_the_wait(voters, quorum, has_proxy, wait
         assert wait_ms / 1000 + 2 <= taken_s <= wait_ms / 1000 + (TERM_S if wait_ms else 3)
 
 
+@pytest.mark.slow
 async def test_restart_begins_the_wait_again(autojump_clock):
     async with open_stopped(WAIT_MS) as ensemble:
         assert await measure_start(ensemble, 1, 2, within_s=WAIT_MS / 1000 - 10) is None
@@ -307,6 +309,7 @@ async def test_all_voters_finish_a_first_start_that_was_interrupted_after_any_fl
     assert counts == set(quorum)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [18_000, 60_000])
 def test_quorum_founds_if_its_wait_ends_as_the_follower_times_out(wait_ms):
     async def main():

@@ -275,6 +275,7 @@ def lay_out(folder: Path) -> list[ServerConfig]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 @pytest.mark.parametrize("last", ["looking", "discovery", "synchronization", "broadcast"])
 async def test_real_ensemble_shutdown_leaks_nothing(last: str, tmp_path: Path, remains: None) -> None:

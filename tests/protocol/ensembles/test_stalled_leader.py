@@ -58,6 +58,7 @@ def test_leader_keeps_its_role_after_a_stall_below_sync_limit(voters, steps):
         assert run(seed, lambda: list_role_changes(voters, steps, followers_fail=False)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("steps", STEPS)
 def test_leader_steps_down_if_it_lost_its_followers_during_the_stall(steps):

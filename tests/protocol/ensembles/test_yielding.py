@@ -133,6 +133,7 @@ async def test_blocked_last_copy_of_a_committed_write_stays_a_candidate_and_says
         assert await ensemble.wait_serving() == 3
 
 
+@pytest.mark.slow
 async def test_refused_winner_with_foreign_data_does_not_claim_the_last_copy(autojump_clock):
     async def write_in_epochs(count):
         async with open_ensemble(Firewall()) as ensemble:
@@ -176,6 +177,7 @@ async def test_follower_pauses_if_its_link_fails_after_each_synchronization(auto
 OUTAGES = [(5, 3), (5, 5), (5, 5.5), (5, 7), (5, 8.5), (35, 12), (35, 30)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sync_ticks", "outage_s"), OUTAGES)
 async def test_healthy_leader_stays_after_a_network_outage(sync_ticks, outage_s, autojump_clock):
     async with open_ensemble(Firewall(), settings=Settings(sync_limit_ticks=sync_ticks)) as ensemble:
@@ -189,6 +191,7 @@ async def test_healthy_leader_stays_after_a_network_outage(sync_ticks, outage_s,
         assert ensemble.leader() == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jitter_s", [0.6, 1.5])
 async def test_leader_whose_links_have_jitter_still_hands_over(jitter_s, autojump_clock):
     async with open_ensemble(Firewall()) as ensemble:

@@ -21,6 +21,7 @@ STARTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STARTS)
 def test_write_survives(name):
     result = run_cold_start(STARTS[name])

@@ -25,6 +25,7 @@ def check_promise(cases):
     assert not late, "\n".join(late)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMER_STALLS)
 def test_former_stall_keeps_the_promise(name):
     check_promise([Case.parse(FORMER_STALLS[name])])

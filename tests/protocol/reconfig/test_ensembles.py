@@ -439,6 +439,7 @@ def write_own_lines(ensemble: MemoryEnsemble) -> None:
         peer.config = msgspec.structs.replace(peer.config, peers=tuple(specs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [SETTINGS, Settings()], ids=["reconfigured", "fixed"])
 async def test_leader_rotation_with_wildcard_own_addresses(settings: Settings, autojump_clock: MockClock) -> None:
     async with open_ensemble(Machines(), peers=3, settings=settings, start=False) as ensemble:

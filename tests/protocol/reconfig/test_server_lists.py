@@ -151,6 +151,7 @@ async def test_first_change_survives_a_restart_although_it_replaces_every_addres
         await ensemble.wait_until(lambda: ensemble.leader() in (5, 6))
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_established", [True, False])
 async def test_new_server_knows_the_list_that_a_pending_change_replaces(is_established, autojump_clock):

@@ -42,6 +42,7 @@ def of_zookeeper():
     return disk_states()["ZooKeeper's directory"].files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["import", "restore"])
 def test_data_is_kept_from_empty_servers_that_started_before_its_last_write(command):
     """Timestamps cannot tell these two histories apart; only the cluster id that the command assigns can."""

@@ -111,6 +111,7 @@ def test_standalone_server_continues_without_a_lost_log_only_after_recover():
     assert "/n15" in run(0, serve_alone, trio.run(recovered, files), False)
 
 
+@pytest.mark.slow
 def test_data_of_a_member_is_served_standalone_only_after_recover():
     files = disk_states()["current"].files
     assert "belongs to an ensemble of the servers [1, 2, 3]" in refusal_of(serve_alone, files, False)[1]

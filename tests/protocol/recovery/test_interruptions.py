@@ -190,6 +190,7 @@ def test_restore_interrupted_at_each_step_can_be_repeated(source, tmp_path, monk
         assert state_of(image / "a") == state_of(image / "b") == restored
 
 
+@pytest.mark.slow
 def test_import_interrupted_at_each_step_can_be_repeated(tmp_path, monkeypatch):
     (tmp_path / "top").mkdir()
     with directory_with(without(disk_states()["current"].files, "origin", "complete")) as source:

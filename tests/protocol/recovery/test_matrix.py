@@ -241,6 +241,7 @@ def test_no_notification_has_an_empty_configuration_for_zookeeper_to_parse(monke
     assert {note.version for note in sent if not note.config} == {1}
 
 
+@pytest.mark.slow
 def test_resynced_member_with_a_much_higher_accepted_epoch_joins():
     """A restore leaves the clock epoch in acceptedEpoch. Handovers that add one epoch each would never reach it."""
     assert play(("current", "restored", "current"), "late", (2,)) == [("trioquorum serve --resync", [2])]

@@ -98,6 +98,7 @@ async def majority_serves_own_data(ensemble):
         await client.create("/own0-5/child")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("other", "data", "side"), sample([mix for mix in MIXES if mix[2] != "none"], quick=3, long=0))
 def test_majority_keeps_its_data(other, data, side):
     play([own_files(), own_files(), mixed(other, data, side)], majority_serves_own_data)
@@ -200,6 +201,7 @@ def test_write_that_zookeeper_acknowledged_survives_a_lagging_member(purged, lag
     play(disks, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations([1, 2, 3])), ids=str)
 def test_members_that_zookeeper_has_all_purged_start_in_any_order(order):
     lagging, current = lagging_and_current()

@@ -183,6 +183,7 @@ async def test_new_server_ids_wait_for_the_old_list_and_say_so(autojump_clock):
         assert "/kept" in new.peers[await new.wait_serving()].database.tree.nodes
 
 
+@pytest.mark.slow
 def test_server_refuses_a_leader_whose_history_forked_in_an_earlier_epoch():
     """The leader has a higher epoch and a higher zxid by then, so only its gaps show that it lacks committed writes."""
     disks = disk_states()

@@ -73,6 +73,7 @@ async def test_leader_elected_by_forged_votes_steps_down(autojump_clock: MockClo
         assert ensemble.safety.leaders == {1: leader}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outdated", [2, 3])  # Peer 4 is the best candidate of its own list, so it could win itself.
 async def test_leader_outside_peer_view_does_not_disrupt_quorum(outdated: int, autojump_clock: MockClock) -> None:
     """One peer's list lacks peer 5, which leads. The others keep serving, and that peer learns of the leader."""

@@ -446,6 +446,7 @@ def exists(test: str) -> bool:
     return not script or (TESTS / "protocol/scripts" / FOLDERS[file] / f"{script.removesuffix(']')}.txt").is_file()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", ROWS)
 def test_referenced_tests_exist(number: int) -> None:
     shown = ROWS[number].shown

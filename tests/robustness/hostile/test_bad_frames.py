@@ -61,6 +61,7 @@ async def replies_until_close_or_ping(client: AsyncRaw) -> tuple[list[list[int]]
     return replies, "server"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=[case["title"] for case in CASES])
 async def test_malformed_frame_handling_matches_java(case: dict[str, Any]) -> None:
     async with running() as server:

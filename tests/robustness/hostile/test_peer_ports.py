@@ -234,6 +234,7 @@ async def test_learner_protocol_violation_does_not_disrupt_ensemble(name: str) -
         await link.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_learner_packets_do_not_disrupt_ensemble(seed: int) -> None:
@@ -292,6 +293,7 @@ async def test_replayed_handshake_does_not_disrupt_ensemble() -> None:
         assert changes(ensemble) == before
 
 
+@pytest.mark.slow
 async def test_only_stalled_learner_is_dropped() -> None:
     limit = 4 << 20
     async with quorum(learner_queue_bytes_max=limit) as ensemble:

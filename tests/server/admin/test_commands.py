@@ -200,6 +200,7 @@ def ensemble(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Administered]
         yield found
 
 
+@pytest.mark.slow
 def test_handover_command_transfers_leadership(ensemble: Administered) -> None:
     successor = ensemble.followers()[0]
     ran = CliRunner().invoke(app, ["handover", "--peers", str(ensemble.config), "--to", str(successor)])

@@ -35,6 +35,7 @@ async def make_job_privileged(client):
     await client.set_acl("/", [Acl(Perm.ALL, "sasl", "job")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("acl", "may_download", "may_restore"), ACLS)
 async def test_snapshots_apply_every_acl(tmp_path, monkeypatch, acl, may_download, may_restore):
     logged = []

@@ -241,6 +241,7 @@ async def test_invalid_request_closes_feed(tmp_path: Path, message: str | bytes,
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_oversized_message_closes_feed_with_1009(tmp_path: Path) -> None:
     """Closing while data still arrives would reset the connection, and the page would never see the close code."""

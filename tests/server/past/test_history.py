@@ -160,6 +160,7 @@ def test_get_ls_and_stat_at_past_zxid() -> None:
     assert (code, out, err) == (5, b"", "trioquorum: there was no znode /e then\n")
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 def test_chroot_applies_to_past_reads() -> None:
     of = ("--data-dir", IMAGES / "standalone-plain", "--at", "0x1c", "--hosts", "127.0.0.1:1/m")

@@ -43,6 +43,7 @@ async def test_restore_check_allows_the_sweep_that_begins_the_next_term(autojump
         assert "/emptied" not in ensemble.peers[leader].database.tree.nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [{}, {"ttl_ms": 86_400_000}, {"container": True}], ids=str)
 async def test_restore_check_reports_any_other_missing_znode(kind, autojump_clock):
     async def delete_meanwhile():

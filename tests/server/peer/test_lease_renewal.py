@@ -141,6 +141,7 @@ async def test_a_deposed_leader_confirms_no_renewal(autojump_clock, voters, at):
         ensemble.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (1, 3), (4, 1), (4, 2), (4, 3), (4, 5)])
 async def test_a_moved_session_is_renewed_only_on_its_new_connection(autojump_clock, first, second):
     async with open_ensemble(MemoryNetwork(), observers=2, observer_masters=(1,), start=False) as ensemble:
@@ -180,6 +181,7 @@ async def test_pipelined_renewals_keep_their_order_and_need_a_global_session(aut
                 assert [reply.xid for reply in replies if reply.body == RENEWED] == [2, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("stale", ["clock", "timeout"])
 @pytest.mark.parametrize("peer", [1, 3, 4], ids=["follower", "leader", "observer"])

@@ -145,6 +145,7 @@ def test_server_without_a_leader_binds_a_gained_address_unless_other_names_fail(
         wait_until("the lost address is released", lambda: not accepts(NEW, election))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_keys", [{}, {"role": "observer"}], ids=["during its first tick", "with a leader"])
 def test_gained_address_stays_closed_although_dns_works(tmp_path, dns, caplog, other_keys):
     tables = f"[ensemble]\ntick_time_ms = {500 if other_keys else 60_000}\n"

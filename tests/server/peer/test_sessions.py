@@ -164,6 +164,7 @@ async def test_session_timeouts_restart_when_leader_starts_serving(autojump_cloc
 # A client that only sends pings is known to the leader only through its server's replies to heartbeats.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peer", "masters"), [(1, []), (4, []), (4, [1])], ids=["follower", "observer", "via a master"]
 )

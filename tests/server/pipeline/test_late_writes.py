@@ -115,6 +115,7 @@ async def test_throttled_write_of_an_old_connection_answers_no_new_request(setti
                 assert (await new.reply()).body == text("/new")
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("keeps_connections", "syncs"), [(True, False), (False, True)])
 async def test_replaced_leader_hides_no_write_of_its_successor(keeps_connections, syncs, autojump_clock):

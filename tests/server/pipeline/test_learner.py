@@ -23,6 +23,7 @@ MOVES = pytest.mark.parametrize(
 """The peers that a session moves from and to: 0 is the leader, 1 and 2 are the followers."""
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(5)
 @MOVES
 @pytest.mark.parametrize("old_path", ["/old", "/there"], ids=["done", "failed"])
@@ -48,6 +49,7 @@ async def test_reused_xid_with_different_op_gets_its_own_reply(
             assert b"precious" in later.body
 
 
+@pytest.mark.slow
 @MOVES
 async def test_reused_xid_with_same_op_gets_its_own_reply(move: tuple[int, int], autojump_clock: MockClock) -> None:
     async with open_ensemble(MemoryNetwork()) as ensemble:

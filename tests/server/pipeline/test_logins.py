@@ -65,6 +65,7 @@ async def find_users(ensemble, file, client, paths):
 STEPS = ["wlw", "wwlww", "wllw", "wlwlw", "wrlw", "wflw", "lwlw"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "role", "closes"), sample(list(product(STEPS, ["leader", "follower"], [False, True])), quick=8, long=28)
 )

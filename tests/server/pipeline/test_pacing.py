@@ -156,6 +156,7 @@ def test_limit_of_a_learner_ends_with_its_link():
     seeded.run(1, main)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_distant_learner_delays_no_write_that_it_does_not_watch(setup):

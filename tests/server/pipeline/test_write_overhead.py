@@ -23,6 +23,7 @@ def count_sleeps(thread):
     return int(re.search(r"^voluntary_ctxt_switches:\s+(\d+)", status, re.MULTILINE)[1])
 
 
+@pytest.mark.slow
 @pytest.mark.realtime
 async def test_log_thread_sleeps_once_per_write(tmp_path):
     """The log thread preempts the writer as soon as it is woken. It sleeps twice if the writer then holds the GIL."""

@@ -147,6 +147,7 @@ async def test_history_gives_way_entirely_before_writes_are_refused(autojump_clo
     assert len(server.heard.of(HistoryShortened)) == 1
 
 
+@pytest.mark.slow
 async def test_disk_that_other_files_fill_completely_keeps_much_of_its_history(autojump_clock):
     """The disk fills between two measurements, so a write fails and the server restarts."""
     settings, limits = replace(free_space.SETTINGS, history_hours=48), Limits(snap_count=10)

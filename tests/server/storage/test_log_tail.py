@@ -16,6 +16,7 @@ def files_with(count):
     return directory({0: DataTree()}, list(range(1, count + 1)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [12, 512, 4096])
 async def test_zeros_before_a_valid_record_are_damage(size, monkeypatch):
     monkeypatch.setattr(txn_log, "CHUNK_BYTES", 1000)  # Records then span the chunks of the search.

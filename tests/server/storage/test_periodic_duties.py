@@ -66,6 +66,7 @@ class _RarelyPolledSpace(DiskSpaceMonitor):
     intervals_s = (60.0, 300.0)  # Polling every second would take most of the tests' time.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("disk", "snap_count", "log_bytes"),
     [(MemoryDisk, 110, 0), (MemoryDisk, None, 110 * VALUE_BYTES), (SmallVolume, None, 0)],

@@ -73,6 +73,7 @@ async def start(files, folder):
     return refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [1, 200, 500])
 async def test_flush_without_its_first_sector_is_cut(offset, tmp_path):
     for kept in SUBSETS:

@@ -102,6 +102,7 @@ def test_child_that_writes_the_output_may_finish(stack):
     assert command.output.read() == "written\n"
 
 
+@pytest.mark.slow
 def test_child_in_another_process_group_gets_sigterm(stack):
     child = "trap 'echo clean; exit' TERM; echo; for i in $(seq 200); do sleep 0.05; done 2>/dev/null"
     command = Supervised(stack, f"timeout 100 sh <<'END'; echo done\n{child}\nEND")

@@ -47,6 +47,7 @@ def list_problems(*files, version=(3, 8, 0), to="trioquorum"):
     return "\n".join(incompatibilities([server], files, to))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", UNPATCHED + PATCHED)
 @pytest.mark.parametrize("to", ["trioquorum", "ZooKeeper"])
 def test_zookeeper_needs_a_listed_host_in_the_principal(version, to):

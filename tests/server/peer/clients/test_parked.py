@@ -71,6 +71,7 @@ async def test_counters_report_a_resubmitted_write_once(autojump_clock):
         assert (stats.ops[Op.CREATE], stats.connections_kept, stats.connections_not_kept) == (1, 1, 1)
 
 
+@pytest.mark.slow
 async def test_handover_resumes_the_connections_of_every_server_in_batches(autojump_clock, monkeypatch):
     monkeypatch.setattr(parked, "RESUME_BATCH", 2)
     async with open_stage(observers=1) as it:
@@ -236,6 +237,7 @@ async def test_end_of_the_session_closes_the_parked_connection(autojump_clock):
         await assert_closed(it, client, Reason.OTHER_TRANSACTION)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [6000, 9000, 10_000])
 async def test_resuming_does_not_postpone_the_expiry_of_a_silent_session(autojump_clock, timeout_ms):
     async def measure(off):

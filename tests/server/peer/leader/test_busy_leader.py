@@ -56,6 +56,7 @@ def handovers(ensemble):
     return [type(it.event) for it in ensemble.trace if isinstance(it.event, LeaderIsFar | LeaderIsSlow)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tick_ms", "turn_s"), [(2000, 0.6), (2000, 0.9), (500, 0.3), (500, 0.6)])
 def test_busy_leader_is_not_mistaken_for_a_slow_link(tick_ms, turn_s, monkeypatch):
     async def main():

@@ -80,6 +80,7 @@ async def test_handover_under_load_keeps_acknowledged_writes(autojump_clock: Moc
             assert {f"/{name}" for name in await client.get_children("/")} >= set(acknowledged)
 
 
+@pytest.mark.slow
 async def test_query_that_directly_follows_uptodate_is_answered(autojump_clock: MockClock, monkeypatch) -> None:
     receive, handlers = LearnerHandler._receive, []
 
@@ -128,6 +129,7 @@ async def test_handover_fails_without_eligible_successor(autojump_clock: MockClo
         assert await held[leader].hand_over() == other
 
 
+@pytest.mark.slow
 async def test_peer_without_handover_support_is_not_chosen(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

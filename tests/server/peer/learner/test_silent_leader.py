@@ -33,6 +33,7 @@ async def test_silent_leader_is_replaced_within_three_seconds(voters, fault):
         assert f"leader {it.leader} for 2.5 s, and no reply to a probe that {answered} answered" in reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "silence_s"),
     [

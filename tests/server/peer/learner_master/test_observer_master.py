@@ -47,6 +47,7 @@ async def test_silent_observer_is_dropped_after_the_sync_limit(autojump_clock, e
     assert SETTINGS.sync_limit_ticks - 0.5 <= trio.current_time() - cut_at <= SETTINGS.sync_limit_ticks + 1
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("delay_s", [0.1, 0.35, 0.6, 0.85])
 async def test_observer_that_falls_silent_right_after_its_sync_is_dropped_in_time(autojump_clock, ensemble, delay_s):

@@ -32,6 +32,7 @@ def at_each(homes):
     return pytest.mark.parametrize(("home", "options"), homes.values(), ids=homes)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @at_each(HOMES | OTHER_HOMES | BEHIND_A_FOLLOWER)
 async def test_first_read_sees_the_write_of_the_previous_connection(autojump_clock, home, options):
@@ -97,6 +98,7 @@ async def test_handshake_and_pings_need_no_quorum_but_a_write_does(autojump_cloc
         assert (await client.reply()).err == 0
 
 
+@pytest.mark.slow
 @at_each(HOMES)
 async def test_reconnect_does_not_wait_for_the_write_of_another_session(autojump_clock, home, options):
     async with open_stage(5, **options) as it:
@@ -109,6 +111,7 @@ async def test_reconnect_does_not_wait_for_the_write_of_another_session(autojump
             assert (await call(await it.connect(home, other), exists(1, "/a"))).err == Code.NONODE
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("voters", "home"), [(3, 1), (3, 3), (5, 1), (5, 5)])
 async def test_first_sync_takes_no_longer_than_with_the_setting_off(autojump_clock, voters, home):

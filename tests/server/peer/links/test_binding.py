@@ -37,6 +37,7 @@ async def open_port(monkeypatch, start, absent=()):
         yield machine, lambda members, lacks_leader: binding.follow_name(nursery, members, lacks_leader=lacks_leader)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hangs", [False, True], ids=["failing resolver", "hanging resolver"])
 @pytest.mark.parametrize("lacks_leader", [False, True], ids=["ordinary election or leader", "no leader"])
 @pytest.mark.parametrize("situation", SITUATIONS.values(), ids=SITUATIONS)

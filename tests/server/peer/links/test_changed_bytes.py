@@ -17,6 +17,7 @@ LEADER, FOLLOWER = 2, 3
 CHANGES = {"value": (b"limit=100", b"limit=900"), "path": (b"/conf", b"/cone"), "acl": (b"anyone", b"anyonf")}
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("field", CHANGES)
 @pytest.mark.parametrize("message", ["proposal", "diff", "request"])

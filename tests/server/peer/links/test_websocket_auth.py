@@ -229,6 +229,7 @@ async def test_oversized_frame_closes_tls_link(tmp_path: Path) -> None:
             await dialled.receive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("said", "reason"), [([b"hello"], "plain text"), ([], "no TLS handshake received")])
 async def test_non_tls_connection_is_closed(tmp_path: Path, said: list[bytes], reason: str) -> None:
     peer = tls(tmp_path, detection_timeout_ms=5000 if said else 10)
