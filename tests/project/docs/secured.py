@@ -88,6 +88,7 @@ COMMANDS = [
 """Each command line, the credentials that it needs, and a part of its output. The order matters."""
 
 NOT_RUN = {
+    "schedules": "needs a running schedule; tests/cli/kinds runs it with each kind of login",
     "serve": "the systemd unit runs it",
     "ensemble": "starts its own servers",
     "run": "starts its own servers",

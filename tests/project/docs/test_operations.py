@@ -120,7 +120,7 @@ def undo(reader):
         "trioquorum history",
     ):
         reader.replay(part)
-    reader.run("trioquorum undo /shop/limit --deleted", reader.servers[0])
+    reader.run("trioquorum undo /shop/limit --deleted --go", reader.servers[0])
     assert [reader.read_znode(reader.servers[0], f"/shop/{name}") for name in ("limit", "color")] == ["5", "red"]
     reader.replay("trioquorum undo /shop --at")
     assert reader.read_znode(reader.servers[0], "/shop/color") == "blue"
