@@ -320,8 +320,10 @@ def test_event_log_filters(opened: Watched) -> None:
     expect(page.locator('.log [data-event="vote_heard"]')).to_have_count(0)
     page.get_by_label("votes received").check()
     expect(page.locator('.log [data-event="vote_heard"]').first).to_contain_text("learns that peer")
-    page.select_option('[aria-label="Peer"]', "2")
-    assert set(page.eval_on_selector_all(".log .who", "(all) => all.map((it) => it.textContent)")) == {"peer 2"}
+    # A peer that starts late joins the leader without an election.
+    voter = page.locator('.log [data-event="elected"] .who').first.text_content()
+    page.select_option('[aria-label="Peer"]', voter.removeprefix("peer "))
+    assert set(page.eval_on_selector_all(".log .who", "(all) => all.map((it) => it.textContent)")) == {voter}
     page.fill('[aria-label="Filter by words"]', "ELECTED in round")
     expect(page.locator('.log tbody tr:not([data-event="elected"])')).to_have_count(0)
     expect(rows.first).to_contain_text("a quorum agrees")
